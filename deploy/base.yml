@@ -25,10 +25,14 @@ services:
     # GET requests to it, but a process that can open it can control the whole host. To run AKLight without the
     # socket, remove the line with docker.sock below, and set AKLIGHT_DOCKER=off.
     user: "0:10001"
+    # For the host's top processes. Without this line, all else works.
+    pid: host
     # The image turns this rule off for a server, which has a watchdog.
     labels: { aklight.alert.health: unhealthy for 1m }
     healthcheck: { test: ["CMD", "aklight-health", "producer"] }
     environment:
+      # With `pid: host`, Docker's init is not process 1, and must ask for the orphans.
+      TINI_SUBREAPER: "1"
       AKLIGHT_SPOOL_DIR: "${AKLIGHT_SPOOL_DIR:-/app/spool}"
       # The directory in which the host's files are mounted.
       AKLIGHT_HOST_ROOT: "${AKLIGHT_HOST_ROOT:-/host}"

@@ -30,7 +30,7 @@ services:
     container_name: aklight
     depends_on: { prepare: { condition: service_completed_successfully } }
     stop_grace_period: 30s
-    # The addresses in links and for Kafka clients follow AKLIGHT_ADDRESS, unless .env sets them. A shell computes
+    # The addresses in links and for clients follow AKLIGHT_ADDRESS, unless .env sets them. A shell computes
     # them, because Compose 1.29 cannot use a variable in the default of another. A default must not contradict the
     # former name of its variable, which .env may still set.
     entrypoint:
@@ -42,6 +42,7 @@ services:
         export AKLIGHT_LISTEN_KAFKA="$${AKLIGHT_LISTEN_KAFKA:-$${AKLIGHT_KAFKA_LISTEN:-0.0.0.0:9092}}"
         export AKLIGHT_LISTEN_MQTT="$${AKLIGHT_LISTEN_MQTT:-$${AKLIGHT_MQTT_LISTEN:-0.0.0.0:1883}}"
         export AKLIGHT_KAFKA_ADVERTISE="$${AKLIGHT_KAFKA_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}}"
+        export AKLIGHT_MQTT_ADVERTISE="$${AKLIGHT_MQTT_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_MQTT_PORT:-1883}}"
         exec aklight "$$@"
       - aklight
     command: [serve, --without-producer]

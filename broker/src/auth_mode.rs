@@ -94,6 +94,8 @@ impl AuthMode {
             allows_anonymous: auth_disabled,
             secrets,
             logins_per_minute: args.max_logins,
+            settings_secret_file: (args.settings_secret_file.clone())
+                .or_else(|| is_single_broker.then(|| dir.join(aklight_auth::SETTINGS_SECRET_FILE))),
         };
         let authenticator = Authenticator::new(auth_config, clock);
         Ok(Self { authenticator, sources, is_single_broker })

@@ -143,7 +143,18 @@ impl Broker {
         let http_handler = http::HttpServer::new(
             store.clone(),
             telemetry.clone(),
-            config.http.clone(),
+            http::HttpConfig {
+                line_address: addresses.client.clone(),
+                kafka_address: protocols.advertised.first().cloned(),
+                mqtt_address: protocols.mqtt.first().map(|listener| {
+                    config
+                        .http
+                        .mqtt_address
+                        .clone()
+                        .unwrap_or_else(|| format!(":{}", bound_address(listener).port()))
+                }),
+                ..config.http.clone()
+            },
             clock.clone(),
             stopping.clone(),
             authenticator.clone(),

@@ -210,6 +210,10 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_CLIENT_KEYS_DIR", value_name = "DIR")]
     pub client_keys_dir: Option<PathBuf>,
 
+    /// The address that Connect in the web UI shows for MQTT, if clients use another port than that of --listen-mqtt
+    #[arg(long, env = "AKLIGHT_MQTT_ADVERTISE", value_name = "[HOST]:PORT")]
+    pub mqtt_advertise: Option<String>,
+
     /// Kafka and MQTT.
     #[command(flatten)]
     pub listeners: ListenerArgs,
@@ -415,6 +419,8 @@ impl BrokerArgs {
                 requires_tls: self.security.tls == TlsMode::Required,
                 has_own_certificate: self.security.tls_cert.is_some(),
                 expects_consumer: self.expect_consumer,
+                mqtt_address: self.mqtt_advertise.clone().filter(|it| !it.is_empty()),
+                ..HttpConfig::default()
             },
             client_keys_dir: self.client_keys_dir.clone(),
             self_scrape_interval: Some(self.self_scrape_interval)

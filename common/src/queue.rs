@@ -326,7 +326,7 @@ impl QueueSettings {
     }
 }
 
-/// The number of a queue's messages in each state. `sent` always equals the sum of the other counts.
+/// The number of a queue's messages in each state. `sent` always equals the sum of the counts up to `done`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct QueueCounts {
@@ -345,6 +345,9 @@ pub struct QueueCounts {
     pub moving: u64,
     /// Messages that have left the queue: acknowledged, moved, expired or purged.
     pub done: u64,
+    /// Those of `done` that became dead letters.
+    #[serde(default)]
+    pub dead_lettered: u64,
 }
 
 crate::renamed_field!(InFlightField, "in_flight", "in_hand");

@@ -60,7 +60,7 @@ pub struct ConsumerArgs {
           hide_default_value = true, value_name = "DIR")]
     pub offsets_dir: PathBuf,
     /// How to print samples and alerts
-    #[arg(long, env = "AKLIGHT_OUTPUT", value_enum, default_value_t = OutputFormat::Text)]
+    #[arg(long, short, env = "AKLIGHT_OUTPUT", value_enum, default_value_t = OutputFormat::Text)]
     pub output: OutputFormat,
     /// How long an alert waits for others, so that they are sent in one message
     #[arg(long, env = "AKLIGHT_GROUP_WAIT", default_value = "5s", value_parser = parse_group_wait, value_name = "DURATION")]

@@ -6,6 +6,9 @@
 //!
 //! The replay ignores grouping, mutes and acknowledgements, because they affect notifications and not rules.
 
+use std::collections::BTreeMap;
+
+use aklight_client::QuerySample;
 use aklight_common::{Topic, series};
 
 use crate::alerts::Alert;
@@ -14,7 +17,7 @@ use crate::engine::alert_context::AlertContext;
 use crate::notify::render::banner;
 use crate::rules::container_names::{ContainerNames, ContainerUpdate};
 use crate::rules::evaluator::{ContainerLabels, EvalResult};
-use crate::rules::query::RuleEvaluation;
+use crate::rules::query::{QueryRule, RuleGroup};
 use crate::rules::{
     AlertTransition, NotifyScope, QuietHours, RuleEvaluator, RuleSet, TopicSubject,
 };
@@ -143,18 +146,28 @@ impl Backtest {
         alerts
     }
 
-    /// Replays the result of a PromQL rule. Results must be replayed in the order of their times.
+    /// Replays the evaluations of a PromQL rule at `times`, which follow those of the previous call. `samples` is the
+    /// result of its range query.
     ///
     /// # Errors
     /// If there are too many alerts.
-    pub fn process_evaluation(
+    pub fn process_results(
         &mut self,
-        evaluation: &RuleEvaluation,
+        (group, rule): (&RuleGroup, &QueryRule),
+        times: impl Iterator<Item = u64>,
+        samples: Vec<QuerySample>,
     ) -> Result<Vec<BacktestAlert>, String> {
-        self.now_ms = evaluation.at_ms;
-        let mut transitions = self.evaluator.apply_evaluation(evaluation, self.now_ms)?;
-        transitions.extend(self.evaluator.tick(self.now_ms, 0));
-        Ok(self.to_alerts(&transitions, ""))
+        let (mut by_time, mut alerts) = (BTreeMap::<u64, Vec<_>>::new(), Vec::new());
+        samples.into_iter().for_each(|sample| by_time.entry(sample.ms).or_default().push(sample));
+        for at_ms in times {
+            self.now_ms = at_ms;
+            let evaluation =
+                rule.evaluate(group, at_ms, &by_time.remove(&at_ms).unwrap_or_default())?;
+            let mut transitions = self.evaluator.apply_evaluation(&evaluation, at_ms)?;
+            transitions.extend(self.evaluator.tick(at_ms, 0));
+            alerts.extend(self.to_alerts(&transitions, ""));
+        }
+        Ok(alerts)
     }
 
     /// Returns the errors found in container labels.
@@ -164,7 +177,7 @@ impl Backtest {
     }
 
     /// Advances the simulated clock to `at_ms`. Returns the alerts that fire, repeat or resolve meanwhile.
-    fn advance_to(&mut self, at_ms: u64) -> Vec<BacktestAlert> {
+    pub(crate) fn advance_to(&mut self, at_ms: u64) -> Vec<BacktestAlert> {
         if self.now_ms == 0 {
             self.now_ms = at_ms;
         }

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,11 +37,11 @@ fn cli_retry_policy() -> RetryPolicy {
     }
 }
 
-/// Resends all dead letters in a consumer's directory. Those that fail again are kept, and the exit code is then 1.
+/// Resends all dead letters in a consumer's directory. Returns how many were sent, and how many have failed again and are kept.
 ///
 /// # Errors
 /// When the notifications cannot be read, or no channel is configured.
-pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<ExitCode> {
+pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
     let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
     let notifiers =
         args.channels.resolve(&policy, &clock).map_err(|errors| anyhow!(errors.join("\n")))?;
@@ -58,14 +57,12 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<ExitCode> {
     let taken = dead_letter_file.take()?.into_iter();
     let dead_letters: Vec<_> = taken.flat_map(|it| it.split_by_recipient(&recipients)).collect();
     if dead_letters.is_empty() {
-        anstream::println!("no dead letters in {}", dead_letter_file.path().display());
-        return Ok(ExitCode::SUCCESS);
+        return Ok((0, 0));
     }
     let dead_letters = remove_outdated(dead_letters, &args.offsets_dir);
     let failed = block_on(resend(&dead_letters, &notifiers, policy, &dead_letter_file, clock))?;
     dead_letter_file.remove_taken()?;
-    anstream::println!("{} sent, {failed} kept", dead_letters.len() - failed);
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok((dead_letters.len() - failed, failed))
 }
 
 /// The result of a test notification.
@@ -165,7 +162,7 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
         }
         match dead_letter.notification.with_alerts(alerts, &dead_letter.consumer) {
             Some(notification) => remaining.push(DeadLetter { notification, ..dead_letter }),
-            None => anstream::println!(
+            None => anstream::eprintln!(
                 "not sent, out of date: {}",
                 describe(&dead_letter.notification.alert)
             ),

@@ -73,6 +73,7 @@ mod tests {
             key: Vec::new().into(),
             payload: payload.as_bytes().to_vec().into(),
             attributes: Default::default(),
+            time_ms: None,
         }
     }
 

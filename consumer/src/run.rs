@@ -13,7 +13,9 @@ mod cluster;
 mod lease_task;
 mod probe;
 mod process;
+mod replies;
 mod rule_groups;
+mod settings_sync;
 
 use std::collections::VecDeque;
 use std::process::ExitCode;
@@ -33,6 +35,7 @@ use lease_task::{LeaseTask, lease_changed};
 use process::SignalHandlers;
 pub use process::run;
 use rule_groups::{GroupRunner, next_evaluation};
+use settings_sync::{EffectiveSettings, StoredSettings};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
@@ -40,11 +43,11 @@ use tracing::{debug, error, info, warn};
 use crate::ConsumerArgs;
 use crate::alerts::state::{ALERT_EVENTS_MAX, NOTIFICATIONS_MAX};
 use crate::alerts::{ConsumerState, DeadLetterFile, StateFile, state_file};
-use crate::engine::{Engine, EngineParts, NotifierHandle};
+use crate::engine::{Engine, EngineParts};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
 use crate::notify::alert_events::publish_alert_events;
 use crate::notify::console::Console;
-use crate::notify::sender::{DeliveryEvent, NotificationSender};
+use crate::notify::sender::DeliveryEvent;
 use crate::rules::RuleEvaluator;
 use crate::rules::query::RuleGroup;
 use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
@@ -66,6 +69,13 @@ const DRAIN_GRACE: Duration = Duration::from_secs(2);
 /// How long the shutdown waits until the broker has confirmed the last acknowledgements.
 const CLOSE_GRACE: Duration = Duration::from_secs(4);
 
+/// What the tasks of a consumer share.
+struct ConsumerContext {
+    args: Arc<ConsumerArgs>,
+    config: ClientConfig,
+    clock: SharedClock,
+}
+
 impl ConsumerSettings {
     /// Runs the main loop until a signal or an error ends it. Every task that it has started then ends too.
     async fn run(
@@ -84,7 +94,18 @@ impl ConsumerSettings {
         } else {
             (None, ConsumerState::new(&args.id, now_ms))
         };
-        let channels: Vec<_> = notifiers.iter().map(|notifier| notifier.channel()).collect();
+        let args = Arc::new(args);
+        let context = ConsumerContext {
+            args: Arc::clone(&args),
+            config: config.clone(),
+            clock: Arc::clone(&clock),
+        };
+        let ((events_tx, events), (replies_tx, replies)) =
+            (mpsc::channel(NOTIFICATIONS_MAX), mpsc::channel(1));
+        let mut settings =
+            EffectiveSettings::new(context, (rules, notifiers), policy, (events_tx, replies_tx));
+        let (rules, handles) = settings.apply();
+        let channels: Vec<_> = handles.iter().map(|handle| handle.channel).collect();
         warn_unconfigured_channels(&rules.list, &channels);
         info!(
             id = args.id,
@@ -94,18 +115,6 @@ impl ConsumerSettings {
                 channels.iter().map(|channel| channel.as_str()).collect::<Vec<_>>().join(","),
             "consumer started"
         );
-        let (events_tx, events) = mpsc::channel(NOTIFICATIONS_MAX);
-        let mut senders = JoinSet::new();
-        let mut handles = Vec::new();
-        for notifier in notifiers {
-            let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
-            let (channel, destinations) = (notifier.channel(), notifier.destinations());
-            handles.push(NotifierHandle { channel, destinations, requests });
-            let sender =
-                NotificationSender::new(&args.id, notifier, policy.clone(), Arc::clone(&clock));
-            let sender = sender.with_ui_url(args.channels.ui_url());
-            senders.spawn(sender.run(queue, events_tx.clone()));
-        }
         let (alert_events, queue) = mpsc::channel(ALERT_EVENTS_MAX);
         let (published_tx, published) = mpsc::channel(ALERT_EVENTS_MAX);
         let first_sequence = state.alert_events.front().map_or(state.next_sequence, |a| a.sequence);
@@ -124,6 +133,10 @@ impl ConsumerSettings {
         let (brokers_tx, brokers) = mpsc::channel(1);
         let probe = probe::PartitionProbe::new(&args, Arc::clone(&clock));
         tasks.spawn(cluster::poll(config.clone(), probe, progress.clone(), brokers_tx));
+        let (updates_tx, settings_updates) = mpsc::channel(1);
+        if args.persistent {
+            tasks.spawn(settings.poller(updates_tx));
+        }
         if let Some(heartbeat) = heartbeat {
             tasks.spawn(send_heartbeats(heartbeat, progress.clone(), Arc::clone(&clock)));
         }
@@ -185,18 +198,21 @@ impl ConsumerSettings {
             logged_standby: false,
             logged_status: None,
             events,
-            _events_tx: events_tx,
+            settings,
+            settings_updates,
+            has_settings: false,
+            replies,
             published,
             ticks: 0,
         };
-        main_loop.run(senders, signals).await
+        main_loop.run(signals).await
     }
 }
 
 struct MainLoop {
     /// When the consumer was started, by the monotonic clock.
     started_ms: u64,
-    args: ConsumerArgs,
+    args: Arc<ConsumerArgs>,
     config: ClientConfig,
     clock: SharedClock,
     clock_jumps: ClockJumpDetector,
@@ -226,18 +242,17 @@ struct MainLoop {
     /// while too many of its alerts are waiting to be stored at a broker.
     is_evaluating: bool,
     events: mpsc::Receiver<DeliveryEvent>,
-    /// An unused sender. It keeps the channel `events` open even if no task holds a sender.
-    _events_tx: mpsc::Sender<DeliveryEvent>,
+    settings: EffectiveSettings,
+    settings_updates: mpsc::Receiver<StoredSettings>,
+    /// Whether the stored settings have been requested since the start.
+    has_settings: bool,
+    replies: mpsc::Receiver<replies::ReplyRequest>,
     published: mpsc::Receiver<u64>,
     ticks: u32,
 }
 
 impl MainLoop {
-    async fn run(
-        mut self,
-        senders: JoinSet<()>,
-        signals: &mut SignalHandlers,
-    ) -> anyhow::Result<ExitCode> {
+    async fn run(mut self, signals: &mut SignalHandlers) -> anyhow::Result<ExitCode> {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let code = loop {
@@ -254,6 +269,8 @@ impl MainLoop {
                 Some(event) = self.events.recv() => self.on_delivery_event(event),
                 Some(sequence) = self.published.recv() => self.on_published(sequence),
                 Some(brokers) = self.brokers.recv() => self.on_brokers(&brokers),
+                Some(stored) = self.settings_updates.recv() => self.on_stored_settings(stored).await,
+                Some(request) = self.replies.recv() => self.on_reply(request),
                 Some(evaluation) = next_evaluation(&mut self.group_runner) => self.on_evaluation(&evaluation),
                 code = signals.next() => match code {
                     Some(code) => break code,
@@ -265,7 +282,7 @@ impl MainLoop {
                 self.commit();
             }
         };
-        self.shutdown(senders).await;
+        self.shutdown().await;
         Ok(code)
     }
 
@@ -420,13 +437,10 @@ impl MainLoop {
             return;
         };
         match load_rules(file) {
-            Ok(mut rules) => {
+            Ok(rules) => {
                 info!(rules = rules.list.len(), file = %file.display(), "rules reloaded");
-                if rules.groups != self.groups {
-                    (self.groups, self.group_runner) = (std::mem::take(&mut rules.groups), None);
-                }
-                self.engine.replace_rules(rules);
-                self.resubscribe().await;
+                self.settings.own_rules = rules;
+                self.apply_settings().await;
             }
             Err(error) => {
                 error!(
@@ -438,11 +452,11 @@ impl MainLoop {
         }
     }
 
-    async fn shutdown(mut self, mut senders: JoinSet<()>) {
+    async fn shutdown(mut self) {
         self.commit();
         // Wait for the notifications and records that are being sent, because they may still be delivered.
         self.drain_events().await;
-        senders.abort_all();
+        self.settings.stop_channels();
         self.commit();
         let is_confirmed = async {
             let is_confirmed = match self.subscription.take() {

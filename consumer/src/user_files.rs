@@ -5,7 +5,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use crate::rules::{Rule, RuleErrors, RuleSet, file, prometheus_file};
 
@@ -103,33 +102,21 @@ pub(crate) fn load_template(path: &Path) -> io::Result<String> {
     std::fs::read_to_string(path)
 }
 
-/// Checks a rules file. Errors are printed to stderr, one per line, and the exit code is then 1.
+/// Checks a rules file. Returns the number of rules, including the built-in ones, or the errors, one per line.
 ///
 /// # Errors
 /// When the file cannot be read.
-pub fn check_rules(file: &Path) -> anyhow::Result<ExitCode> {
+pub fn check_rules(file: &Path) -> anyhow::Result<Result<usize, String>> {
     match load_rules(file) {
         Ok(rules) => {
             // A consumer accepts such rules, so that an upgrade does not stop all other alerts.
             let errors: Vec<_> = rules.list.iter().filter_map(Rule::pattern_error).collect();
-            if !errors.is_empty() {
-                anstream::eprintln!("{}", errors.join("\n"));
-                return Ok(ExitCode::FAILURE);
-            }
-            let recording = rules
-                .groups
-                .iter()
-                .flat_map(|it| &it.rules)
-                .filter(|it| it.definition.alert_id.is_none());
-            let count = rules.list.len() + recording.count();
-            let file = file.display();
-            anstream::println!("{file}: no errors; {count} rules, including the built-in ones");
-            Ok(ExitCode::SUCCESS)
+            let grouped = rules.groups.iter().flat_map(|it| &it.rules);
+            let count =
+                rules.list.len() + grouped.filter(|it| it.definition.alert_id.is_none()).count();
+            Ok(if errors.is_empty() { Ok(count) } else { Err(errors.join("\n")) })
         }
-        Err(LoadError::Invalid(rule_errors)) => {
-            anstream::eprintln!("{rule_errors}");
-            Ok(ExitCode::FAILURE)
-        }
+        Err(LoadError::Invalid(errors)) => Ok(Err(errors.to_string())),
         Err(error) => Err(error.into()),
     }
 }

@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use aklight_app::settings::state_dir;
-use aklight_client::{ClientError, Login, LoginArgs, parse_brokers};
+use aklight_client::{ClientConfig, ClientError, Login, LoginArgs, parse_brokers};
+use aklight_protocol::api::JoinToken;
 use aklight_protocol::wire::command::check_client_id;
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use bytesize::ByteSize;
 use sysinfo::System;
 
@@ -19,6 +20,8 @@ use crate::docker::filter::{ContainerFilter, ContainerPattern};
 use crate::host::FsRoot;
 use crate::host::file_systems::{self, DiskConfig, MountFilter};
 use crate::spool::SPOOL_BYTES_MIN;
+
+const DEFAULT_BROKER: &str = "127.0.0.1:7000";
 
 /// The minimum interval between two measurements. With a shorter one, the producer would mostly measure the CPU time
 /// that it uses itself.
@@ -31,15 +34,19 @@ const INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 /// The settings of `aklight-producer` and `aklight producer`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ProducerArgs {
-    /// The brokers, separated by commas; the first that responds is used
+    /// The brokers, separated by commas; the first that responds is used [default: those of --join, or 127.0.0.1:7000]
     #[arg(
         long,
         env = "AKLIGHT_BROKERS",
         value_name = "HOST:PORT,…",
-        default_value = "127.0.0.1:7000",
         value_parser = parse_broker_list
     )]
-    pub brokers: BrokerList,
+    pub brokers: Option<BrokerList>,
+
+    /// The token that Add host in the web UI or `aklight hosts add` prints. It gives the name, the brokers and their
+    /// certificate authority, and is exchanged once for a key, which is kept in --spool-dir. It replaces --key and --ca
+    #[arg(long, env = "AKLIGHT_JOIN", value_name = "TOKEN", hide_env_values = true)]
+    pub join: Option<String>,
 
     /// The name of this producer in topics: one level of a topic [default: the hostname; in a container that of
     /// /etc/hostname below --host-root]
@@ -204,19 +211,26 @@ pub struct ProducerSettings {
     pub spool_bytes: u64,
     pub disks: DiskConfig,
     pub docker: Option<DockerConfig>,
-    pub apps: Option<AppsConfig>,
+    pub apps: AppsConfig,
 }
 
 impl ProducerArgs {
-    /// Fills in the defaults.
+    /// Fills in the defaults, and exchanges a new join token.
     ///
     /// # Errors
-    /// When no id is given and the host's name is not a valid id, or two exporters would have the same series.
+    /// When no id is given and the host's name is not a valid id, or two exporters would have the same series,
+    /// or the token is refused.
     pub(crate) fn resolve(self) -> Result<ProducerSettings, anyhow::Error> {
         let host = FsRoot::new(&self.host_root);
-        let id = match self.id {
-            Some(id) => id,
-            None => host
+        let token = self.join.as_deref().filter(|it| !it.is_empty()).map(str::parse::<JoinToken>);
+        let token = token.transpose().map_err(|hint| anyhow!("--join (AKLIGHT_JOIN): {hint}"))?;
+        let id = match (self.id, &token) {
+            (Some(id), Some(JoinToken { host, .. })) if id != *host => {
+                bail!("--id is {id}, but the join token is for {host}: remove --id (AKLIGHT_ID)")
+            }
+            (Some(id), _) => id,
+            (None, Some(token)) => parse_id(&token.host).map_err(anyhow::Error::msg)?,
+            (None, None) => host
                 .host_name()
                 .map_or_else(|| System::host_name().map_err(anyhow::Error::from), Ok)
                 .and_then(|name| parse_id(&name).map_err(anyhow::Error::msg))
@@ -224,7 +238,10 @@ impl ProducerArgs {
         };
         let spool_dir = self.spool_dir.unwrap_or_else(|| state_dir().join("spool").join(&id));
         let interval_us = u64::try_from(self.interval.as_micros()).unwrap_or(u64::MAX);
-        let BrokerList(brokers) = self.brokers;
+        let brokers = match self.brokers {
+            Some(BrokerList(brokers)) => brokers,
+            None => parse_brokers(token.as_ref().map_or(DEFAULT_BROKER, |token| &token.brokers))?,
+        };
         let mount_filter = MountFilter { include: self.disk_include, exclude: self.disk_exclude };
         let disks = DiskConfig { producer: id.clone(), host: host.clone(), filter: mount_filter };
         let docker = (self.docker == DockerMode::Auto).then(|| DockerConfig {
@@ -249,11 +266,17 @@ impl ProducerArgs {
             );
         }
         let (producer, statsd) = (id.clone(), self.statsd);
-        let has_apps = !targets.is_empty() || statsd.is_some();
-        let apps = has_apps.then_some(AppsConfig { producer, targets, statsd });
+        // This comes last, so that a wrong setting does not use up the token.
+        let login = match &token {
+            Some(token) => crate::join::login(token, &brokers, &spool_dir)?,
+            None => self.login.login(),
+        };
+        let config =
+            ClientConfig { login: login.clone(), ..ClientConfig::new(brokers.clone(), &id) };
+        let apps = AppsConfig { producer, targets, brokers: config, interval, statsd };
         Ok(ProducerSettings {
             brokers,
-            login: self.login.login(),
+            login,
             id,
             interval_us,
             spool_dir,

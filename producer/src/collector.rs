@@ -39,6 +39,7 @@ use crate::host::cgroup::ProcessCgroups;
 use crate::host::cpu::CpuReader;
 use crate::host::file_systems::{DiskConfig, FILE_SYSTEMS_INTERVAL_US, FileSystemReader};
 use crate::host::memory::MemoryReader;
+use crate::host::system::{SYSTEM_INTERVAL_US, SystemReader};
 use crate::host::{FsRoot, ReadError};
 use crate::proctitle;
 use crate::record::write_line;
@@ -69,6 +70,8 @@ pub enum CollectorKind {
     Cpu,
     Memory,
     Disk,
+    /// Measures the load, the temperatures and the busiest processes.
+    System,
     /// Watches the containers of Docker or Podman.
     Docker,
     /// Scrapes exporters and receives StatsD.
@@ -82,6 +85,7 @@ impl CollectorKind {
             Self::Cpu => c"cpu_collector",
             Self::Memory => c"mem_collector",
             Self::Disk => c"disk_collector",
+            Self::System => c"sys_collector",
             Self::Docker => c"docker_collector",
             Self::Apps => c"app_collector",
         }
@@ -96,7 +100,7 @@ impl CollectorKind {
         match self {
             Self::Cpu => Some(Metric::Cpu),
             Self::Memory => Some(Metric::Memory),
-            Self::Disk | Self::Docker | Self::Apps => None,
+            Self::Disk | Self::System | Self::Docker | Self::Apps => None,
         }
     }
 }
@@ -111,7 +115,7 @@ pub struct CollectorConfig {
     pub clock: SharedClock,
     pub disks: DiskConfig,
     pub docker: Option<DockerConfig>,
-    pub apps: Option<AppsConfig>,
+    pub apps: AppsConfig,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -148,20 +152,23 @@ pub fn fork(
     collector: CollectorKind,
     config: &CollectorConfig,
 ) -> Result<CollectorProcess, ForkError> {
+    let (read_end, write_end) = create_pipe(collector)?;
+    let parent = getpid();
+    let pid = fork_process(|| run_child(collector, config, &write_end, parent))?;
+    Ok(CollectorProcess { pid, pipe: Some(read_end), partial_line: Vec::new() })
+}
+
+/// Runs a function in a child process, which exits with its result.
+pub(crate) fn fork_process(run: impl FnOnce() -> i32) -> Result<Pid, ForkError> {
     let threads = count_threads().map_err(ForkError::Status)?;
     if threads != 1 {
         return Err(ForkError::Threads(threads));
     }
-    let (read_end, write_end) = create_pipe(collector)?;
-    let parent = getpid();
     // SAFETY: this process has only one thread (counted above). No other thread can hold a lock, so the child may run
     // any code.
     match unsafe { nix::unistd::fork() }? {
-        ForkResult::Parent { child } => {
-            Ok(CollectorProcess { pid: child, pipe: Some(read_end), partial_line: Vec::new() })
-        }
+        ForkResult::Parent { child } => Ok(child),
         ForkResult::Child => {
-            let run = || run_child(collector, config, &write_end, parent);
             let code = catch_unwind(AssertUnwindSafe(run)).unwrap_or(EXIT_FAILED);
             // SAFETY: `_exit` runs none of our code. The values on the copied stack belong to the parent, so the child
             // must neither return to them nor drop them.
@@ -226,12 +233,25 @@ fn run_child(
                 Ok(lines)
             })
         }
+        CollectorKind::System => {
+            let mut reader = SystemReader::new(&config.root);
+            let period_us = round_up_to_ticks(SYSTEM_INTERVAL_US, config.interval_us);
+            collect(collector, config, pipe, period_us, |wall_ms| {
+                let line = |(name, sample): (&str, Sample)| {
+                    let (mut line, topic) =
+                        (Vec::new(), format!("metrics/docker/{}/{name}", config.disks.producer));
+                    write_line(&mut line, &topic, &sample.with_interval(period_us).to_json());
+                    line
+                };
+                Ok(reader.read(wall_ms).into_iter().map(line).collect())
+            })
+        }
         CollectorKind::Docker => {
             let run = |settings| docker::run(settings, &config.clock, config.interval_us, pipe);
             exit_code(collector, config.docker.as_ref().map(run))
         }
         CollectorKind::Apps => {
-            exit_code(collector, config.apps.as_ref().map(|it| apps::run(it, &config.clock, pipe)))
+            exit_code(collector, Some(apps::run(&config.apps, &config.clock, pipe)))
         }
     }
 }
@@ -446,7 +466,13 @@ mod tests {
                 filter: crate::host::file_systems::MountFilter::default(),
             },
             docker: None,
-            apps: None,
+            apps: AppsConfig {
+                producer: "p".to_owned(),
+                targets: Vec::new(),
+                brokers: aklight_client::ClientConfig::new(Vec::new(), "p"),
+                interval: std::time::Duration::from_secs(1),
+                statsd: None,
+            },
         };
         let error = fork(CollectorKind::Cpu, &config).expect_err("threads");
         assert!(matches!(error, ForkError::Threads(n) if n > 1), "{error}");

@@ -1,8 +1,8 @@
 //! AKLight's producer: measures the resource use of a container or a host once a second, and sends
 //! the samples to a broker.
 //!
-//! The producer has up to six processes. The parent (`supervisor`) forks the collectors (`collector`) before
-//! anything else is started. There is one collector each for CPU use, memory use, disk space, the containers of Docker
+//! The producer has up to seven processes. The parent (`supervisor`) forks the collectors (`collector`) before
+//! anything else is started. There is one collector each for CPU use, memory use, disk space, load and processes, the containers of Docker
 //! or Podman ([`docker`]), and the metrics of applications ([`apps`]). Each writes into a pipe. The parent
 //! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
 //! own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
@@ -23,6 +23,7 @@ mod backlog;
 mod collector;
 pub mod docker;
 pub mod host;
+mod join;
 mod outbox;
 pub mod pipe;
 mod pipeline;
@@ -56,8 +57,8 @@ use crate::supervisor::Supervisor;
 /// # Errors
 /// When the settings are wrong, the collectors cannot be forked, or another producer uses the same spool directory.
 pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
-    let settings = args.resolve()?;
     file_mode::set_private_umask();
+    let settings = args.resolve()?;
     file_mode::restrict(&settings.spool_dir, spool::is_spool_file);
     let system_root = FsRoot::system();
     let mut groups = ProcessCgroups::find(&system_root);

@@ -7,7 +7,8 @@
 //!  mem_collector ─────pipe──┤
 //!  disk_collector ────pipe──┼──► poll ─► pipeline ─► outbox ──┬──► link ───► broker
 //!  docker_collector ──pipe──┤               ▲                 └──► spool ──► disk
-//!  app_collector ─────pipe──┘               │
+//!  app_collector ─────pipe──┤               │
+//!  sys_collector ─────pipe──┘               │
 //!  own measurements ────────────────────────┘
 //! ```
 //!
@@ -123,12 +124,11 @@ impl Supervisor {
             fork(CollectorKind::Cpu)?,
             fork(CollectorKind::Memory)?,
             fork(CollectorKind::Disk)?,
+            fork(CollectorKind::System)?,
+            fork(CollectorKind::Apps)?,
         ];
         if config.docker.is_some() {
             slots.push(fork(CollectorKind::Docker)?);
-        }
-        if config.apps.is_some() {
-            slots.push(fork(CollectorKind::Apps)?);
         }
         let outbox = create_outbox(settings, &config.clock).map_err(ProducerError::Spool)?;
         Ok(Self {

@@ -28,6 +28,11 @@ pub struct SecurityArgs {
     #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
     pub cluster_secret_file: Option<PathBuf>,
 
+    /// The file of the secret that encrypts stored settings if there is no cluster secret. The brokers of `aklight up`
+    /// share one
+    #[arg(long, hide = true, value_name = "FILE")]
+    pub settings_secret_file: Option<PathBuf>,
+
     /// Require authentication even if only this host can connect: for hosts that several users share
     #[arg(long, alias = "closed", env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
     pub require_auth: bool,

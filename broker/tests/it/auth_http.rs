@@ -30,7 +30,8 @@ const PUBLIC_ROUTES: [&str; 9] = [
 ];
 const LOGINS: [&str; 4] =
     ["POST /oauth/token", "POST /auth/login", "POST /auth/link", "POST /auth/password"];
-const ANY_ACCOUNT_ROUTES: [&str; 5] = [
+const ANY_ACCOUNT_ROUTES: [&str; 6] = [
+    "GET /api/server",
     "GET /cluster",
     "GET /auth/me",
     "POST /auth/logout",
@@ -191,9 +192,11 @@ fn basic(key: &str) -> String {
     format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{id}:{secret}")))
 }
 
-/// Whether the route is a query of the Prometheus API. Such a route only reads, even if its method is POST.
+/// Whether the route is a query of the Prometheus API, or the preview of a rule. Such a route only reads, even if its
+/// method is POST.
 fn is_query(route: &Route) -> bool {
     route.path.starts_with("/api/v1/") && route.path != "/api/v1/write"
+        || route.path == "/api/alerts/preview"
 }
 
 fn route_name(route: &Route) -> String {

@@ -17,7 +17,7 @@ use crate::support::cluster::Cluster;
 use crate::support::{BrokerProcess, LineClient, wait_until};
 
 /// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
-const COMMANDS: [(&str, &str); 26] = [
+const COMMANDS: [(&str, &str); 29] = [
     ("REGISTER_PRODUCER|p", "ERR|forbidden"),
     ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
     ("FORGET_CONSUMER|c", "ERR|forbidden"),
@@ -44,6 +44,9 @@ const COMMANDS: [(&str, &str); 26] = [
     ("DAYS", "ERR|forbidden"),
     ("DIGEST|0|1", "ERR|forbidden"),
     ("CLUSTER", "BROKER"),
+    ("SETTINGS|channels", "ERR|forbidden"),
+    ("TIMESTAMPS", "OK"),
+    ("JOIN|x", "ERR|bad_command"),
 ];
 
 /// Numbers the commands. A new command does not compile until it has a number, and then needs a line in `COMMANDS`.
@@ -74,7 +77,10 @@ fn command_index(command: &Command<'_>) -> Option<usize> {
         Command::History { .. } => 22,
         Command::Days => 23,
         Command::Digest { .. } => 24,
-        Command::Cluster => COMMANDS.len() - 1,
+        Command::Cluster => 25,
+        Command::Settings { .. } => 26,
+        Command::Timestamps => 27,
+        Command::Join { .. } => COMMANDS.len() - 1,
     })
 }
 

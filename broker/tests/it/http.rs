@@ -384,6 +384,13 @@ fn the_web_ui_has_a_csp_and_an_etag() {
     assert!(again.starts_with("HTTP/1.1 304"), "{again}");
     // The broker serves every file of the web UI, and none of them refers to another site.
     let web = Path::new(env!("CARGO_MANIFEST_DIR")).join("../web");
+    // The namespace of SVG, and the examples in forms.
+    let not_requested = [
+        "http://www.w3.org/2000/svg",
+        "https://ntfy.sh/YOUR-SECRET-TOPIC",
+        "http://192.168.1.20:9100/metrics",
+        "http://aklight:7070",
+    ];
     for dir in ["", "components/", "lib/", "views/"] {
         for file in std::fs::read_dir(web.join(dir)).expect("the web UI's files") {
             let file = file.expect("a file");
@@ -394,7 +401,7 @@ fn the_web_ui_has_a_csp_and_an_etag() {
             };
             let (status, body) = get(broker.http, &path);
             assert_eq!(status, 200, "{path}");
-            let external = body.replace("http://www.w3.org/2000/svg", "");
+            let external = not_requested.iter().fold(body, |body, url| body.replace(url, ""));
             assert!(!external.contains("http://") && !external.contains("https://"), "{path}");
         }
     }

@@ -80,6 +80,8 @@ pub(crate) enum AlertAction {
     /// Sends a test notification through every channel that is configured.
     Test {
         by: String,
+        /// The name of the only channel to test.
+        channel: Option<String>,
     },
 }
 
@@ -120,6 +122,7 @@ struct ActionRecord {
     fire: Option<String>,
     r#for: Option<String>,
     severity: Option<String>,
+    channel: Option<String>,
 }
 
 impl AlertAction {
@@ -135,8 +138,19 @@ impl AlertAction {
         }
         let record: ActionRecord = serde_json::from_slice(payload)
             .map_err(|error| ActionError::Malformed(error.to_string()))?;
-        let ActionRecord { action, rule, pattern, by, ts, until, reason, fire, r#for, severity } =
-            record;
+        let ActionRecord {
+            action,
+            rule,
+            pattern,
+            by,
+            ts,
+            until,
+            reason,
+            fire,
+            r#for,
+            severity,
+            channel,
+        } = record;
         let pattern =
             Pattern::new(&pattern).map_err(|error| ActionError::Pattern(error.to_string()))?;
         match action.as_str() {
@@ -150,7 +164,7 @@ impl AlertAction {
                 Ok(Self::Mute(Mute { rule, pattern, by, until_ms, reason }))
             }
             "unmute" => Ok(Self::Unmute { rule, pattern }),
-            "test" => Ok(Self::Test { by }),
+            "test" => Ok(Self::Test { by, channel }),
             "add_rule" => {
                 let fire = fire.ok_or(ActionError::MissingFire)?;
                 let r#match = pattern.to_string();
@@ -213,7 +227,7 @@ mod tests {
         ));
         assert!(matches!(bare("unmute", "a/b"), Ok(AlertAction::Unmute { .. })));
         let test = parse(r##"{"action":"test","rule":"+","match":"#","by":"me"}"##);
-        assert_eq!(test, Ok(AlertAction::Test { by: "me".to_owned() }));
+        assert_eq!(test, Ok(AlertAction::Test { by: "me".to_owned(), channel: None }));
         let rule =
             parse(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
         let Ok(AlertAction::AddRule(rule)) = rule else { panic!("{rule:?}") };

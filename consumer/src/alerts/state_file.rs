@@ -58,12 +58,12 @@ pub(crate) fn watchdog_path(dir: &Path, consumer: &str) -> PathBuf {
     dir.join(format!("{consumer}.offsets.watchdog"))
 }
 
-pub(crate) fn read_watchdog(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read_companion(path: &Path) -> io::Result<Vec<u8>> {
     std::fs::read(path)
 }
 
-/// Replaces the watchdog's file, or removes it if there is no content.
-pub(crate) fn write_watchdog(path: &Path, content: Option<&[u8]>) -> io::Result<()> {
+/// Replaces a file that is kept beside the state file, or removes it if there is no content.
+pub(crate) fn write_companion(path: &Path, content: Option<&[u8]>) -> io::Result<()> {
     let Some(content) = content else {
         return if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
     };

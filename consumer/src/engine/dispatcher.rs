@@ -151,6 +151,22 @@ impl Dispatcher {
         std::iter::once(Channel::Console).chain(notifiers).collect()
     }
 
+    /// Replaces the channels. The notifications that an ended sender task had are dispatched again.
+    pub(super) fn replace_notifiers(&mut self, notifiers: Vec<NotifierHandle>) {
+        let is_running = |old: &NotifierHandle| {
+            notifiers.iter().any(|it| it.requests.same_channel(&old.requests))
+        };
+        let interrupted = self.notifications.iter().filter(|it| {
+            self.in_flight.contains(&it.id)
+                && !self.notifier(&it.destination).is_some_and(is_running)
+        });
+        for id in interrupted.map(|it| it.id).collect::<Vec<_>>() {
+            self.in_flight.remove(&id);
+            self.in_doubt.insert(id);
+        }
+        self.notifiers = notifiers;
+    }
+
     pub(super) fn pending_count(&self) -> usize {
         self.notifications.len()
     }
@@ -261,14 +277,26 @@ impl Dispatcher {
         });
     }
 
-    /// Sends a test notification by every channel that is configured. Its status is recorded like that of any other
+    /// Sends a test notification by every channel, or by the one called `name`. Its status is recorded like that of any other
     /// notification. It is not grouped with alerts, because a user is waiting for it.
-    pub(super) fn test_channels(&mut self, by: &str, now_ms: u64) {
+    pub(super) fn test_channels(&mut self, by: &str, name: Option<&str>, now_ms: u64) {
         let alert = Alert::test(&self.consumer, by, now_ms);
         self.add_immediate(Destination::Console, &alert);
-        for destination in self.destinations(|_| true) {
+        let is_named = |to: &Destination| {
+            let mut named =
+                self.notifiers.iter().filter(|it| name.is_none_or(|name| it.name == name));
+            named.any(|it| it.destinations.contains(to))
+        };
+        for destination in
+            self.destinations(|_| true).into_iter().filter(is_named).collect::<Vec<_>>()
+        {
             let id = self.add_immediate(destination, &alert);
-            self.publish_delivery(id, "queued", json!({}), now_ms);
+            self.publish_delivery(
+                id,
+                "queued",
+                name.map_or(json!({}), |name| json!({ "tested": name })),
+                now_ms,
+            );
         }
         self.mark_dirty(DirtyState::Urgent);
     }
@@ -287,7 +315,14 @@ impl Dispatcher {
     /// Returns the recipients of the selected channels.
     fn destinations(&self, is_selected: impl Fn(Channel) -> bool) -> Vec<Destination> {
         let notifiers = self.notifiers.iter().filter(|notifier| is_selected(notifier.channel));
-        notifiers.flat_map(|notifier| notifier.destinations.clone()).collect()
+        let mut destinations = Vec::new();
+        for destination in notifiers.flat_map(|notifier| &notifier.destinations) {
+            // Two channels may have the same recipient.
+            if !destinations.contains(destination) {
+                destinations.push(destination.clone());
+            }
+        }
+        destinations
     }
 
     fn notification(&self, id: u64) -> Option<&PendingNotification> {

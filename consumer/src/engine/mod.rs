@@ -19,6 +19,7 @@ mod dispatcher;
 mod evaluator;
 pub mod failover;
 mod removals;
+pub(crate) mod replies;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,8 +87,10 @@ pub struct EngineParts {
 }
 
 /// A handle to the sender task of a notification channel, with its recipients.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct NotifierHandle {
+    /// The name by which users know the channel.
+    pub name: String,
     /// The kind of notification channel, such as e-mail.
     pub channel: Channel,
     /// The recipients. Each gets a notification of its own.
@@ -418,6 +421,11 @@ impl Engine {
         self.checkpointer.mark_dirty();
     }
 
+    /// Replaces the channels. The sender task of a channel that is no longer among them must have ended.
+    pub fn replace_notifiers(&mut self, notifiers: Vec<NotifierHandle>) {
+        self.dispatcher.replace_notifiers(notifiers);
+    }
+
     /// Returns whether users have changed the rules since the last call. The changed rules may match topics to which
     /// the consumer has not subscribed yet.
     pub(crate) fn take_rules_changed(&mut self) -> bool {
@@ -502,7 +510,9 @@ impl Engine {
             Err(error) => warn!(%error, "a record of {} is ignored", actions::TOPIC),
             // The user is no longer waiting for the test notification.
             Ok(AlertAction::Test { .. }) if delayed => {}
-            Ok(AlertAction::Test { by }) => self.dispatcher.test_channels(&by, now_ms),
+            Ok(AlertAction::Test { by, channel }) => {
+                self.dispatcher.test_channels(&by, channel.as_deref(), now_ms)
+            }
             Ok(AlertAction::Acknowledge { rule, pattern, by }) => {
                 for (rule, topic, _) in self.evaluator.firing(&rule, &pattern) {
                     self.dispatcher.suppressions.acknowledge(&rule.name, topic, &by);

@@ -186,6 +186,7 @@ mod tests {
     fn message(payload: &'static [u8]) -> Message {
         Message {
             attributes: Default::default(),
+            time_ms: None,
             topic: Topic::new("metrics/docker/producer1/cpu").expect("a topic"),
             offset: Offset(1234),
             partition: PartitionId(0),

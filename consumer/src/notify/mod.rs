@@ -24,6 +24,7 @@ mod secret;
 pub mod sender;
 mod smtp;
 pub(crate) mod sparkline;
+mod stored;
 pub mod subject;
 mod truncate;
 mod webhook;

@@ -6,15 +6,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use aklight_common::Topic;
 use aklight_common::text::{one_line, shorten};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use super::delivery::OutgoingMessage;
 use super::sanitize::{escape_chat, escape_whatsapp};
 use super::truncate::{LengthUnit, truncate_parts};
 use crate::alerts::{Alert, PendingNotification, describe, summarize};
-use crate::rules::{ChangeKind, Severity, TopicSubject};
+use crate::rules::{ChangeKind, Severity};
 
 /// The banner of a firing alert.
 pub(crate) const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
@@ -34,20 +34,40 @@ pub(crate) const fn banner(kind: ChangeKind) -> Option<&'static str> {
 /// <https://www.twilio.com/docs/api/errors/21658>.
 const WHATSAPP_CHARS_MAX: usize = 1_600;
 
-/// Returns the link to the web UI for a notification. If the notification has a single alert about a container, the
-/// link leads to that container. Otherwise it leads to the list of all alerts.
+/// The bytes that are escaped in a link. Chat services take `_`, `*` and `~` for markup.
+const LINK_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'/');
+
+/// The maximum length of a link in bytes. The templates of webhooks reserve 300 characters for it.
+const LINK_BYTES_MAX: usize = 280;
+
+/// Returns the link to the page of a notification's alert, or to the list of alerts if it has several. The alert is named
+/// in the fragment, which a program that shows a preview of the link does not send.
 pub(crate) fn build_link(notification: &PendingNotification, ui_url: &str) -> String {
-    let ui_url = ui_url.trim_end_matches('/');
-    let topic = Topic::new(&notification.alert.topic).ok();
-    match topic.as_ref().and_then(TopicSubject::from_topic) {
-        Some(TopicSubject::Sample(container, _)) if notification.other_alerts.is_empty() => {
-            // A name may already contain percent escapes, such as `%2F`. The `%` is escaped again, so that decoding the
-            // link gives the name unchanged.
-            let encoded = |name: &str| name.replace('%', "%25");
-            format!("{ui_url}/#/c/{}/{}", encoded(&container.producer), encoded(&container.name))
-        }
-        _ => format!("{ui_url}/#/alerts"),
-    }
+    let (list, alert) = (format!("{}/#/alerts", ui_url.trim_end_matches('/')), &notification.alert);
+    let link = format!(
+        "{list}/of/{}",
+        utf8_percent_encode(&format!("{}/{}", alert.rule, alert.topic), LINK_ESCAPES)
+    );
+    let has_page =
+        notification.other_alerts.is_empty() && !alert.is_test() && link.len() <= LINK_BYTES_MAX;
+    if has_page { link } else { list }
+}
+
+/// Returns a WhatsApp message that lists alerts below a heading, the most severe first.
+pub(crate) fn whatsapp_list(heading: &str, mut alerts: Vec<Alert>) -> String {
+    alerts.sort_by_key(|alert| Reverse(alert.severity));
+    let line = |alert: &Alert| {
+        format!(
+            "\n[{}] {}: {}",
+            alert.severity.as_str(),
+            one_line(&alert.rule),
+            one_line(&summarize(alert))
+        )
+    };
+    let count =
+        if alerts.len() == 1 { "1 alert".to_owned() } else { format!("{} alerts", alerts.len()) };
+    let text = format!("{heading}: {count}{}", alerts.iter().map(line).collect::<String>());
+    truncate_parts(&escape_whatsapp(&text), "\n", WHATSAPP_CHARS_MAX, LengthUnit::Characters)
 }
 
 /// Returns the text of a WhatsApp message: as many of its alerts as fit, and the number of alerts that were omitted.
@@ -208,15 +228,21 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_notification_links_to_its_container() {
+    fn a_notification_links_to_its_alert() {
         let web = Alert { topic: "metrics/docker/nas/my%20web/cpu".to_owned(), ..fired() };
         let mut notification = notification_of([web]);
         let ui_url = "https://mon.example.org/aklight/";
         let url = build_link(&notification, ui_url);
-        assert_eq!(url, "https://mon.example.org/aklight/#/c/nas/my%2520web");
+        assert_eq!(
+            url,
+            "https://mon.example.org/aklight/#/alerts/of/cpu-high/metrics/docker/nas/my%2520web/cpu"
+        );
         let text =
             whatsapp_body(OutgoingMessage { link: Some(&url), ..outgoing(&notification, "[ref]") });
-        assert!(text.ends_with("/#/c/nas/my%2520web\n[ref]"), "{text}");
+        assert!(
+            text.ends_with("/#/alerts/of/cpu-high/metrics/docker/nas/my%2520web/cpu\n[ref]"),
+            "{text}"
+        );
         notification.other_alerts.push(fired());
         assert_eq!(build_link(&notification, ui_url), "https://mon.example.org/aklight/#/alerts");
     }

@@ -5,7 +5,7 @@
 //! all errors. If the text is not valid TOML, its rules are not read, because an incomplete table would cause false
 //! reports.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::Path;
 
@@ -94,8 +94,12 @@ impl RuleSet {
     /// Adds the built-in rules to the rules of a file. A rule of the file replaces the built-in rule of the same name.
     #[must_use]
     pub fn with_defaults(self) -> Self {
-        let Self { mut list, mut groups, disabled, quiet_hours } = self;
-        let built_in = defaults();
+        let Self { mut list, mut groups, mut definitions, disabled, quiet_hours } = self;
+        let mut built_in = defaults();
+        built_in.definitions.retain(|name, _| {
+            !definitions.contains_key(name) && list.iter().all(|it| it.name != *name)
+        });
+        definitions.append(&mut built_in.definitions);
         let is_kept =
             |name: &String| !disabled.contains(name) && list.iter().all(|rule| rule.name != *name);
         groups.extend(built_in.groups.into_iter().filter(|group| is_kept(&group.name)));
@@ -105,7 +109,7 @@ impl RuleSet {
             merged.push(index.map_or(built_in, |index| list.remove(index)));
         }
         merged.extend(list);
-        Self { list: merged, groups, disabled, quiet_hours }
+        Self { list: merged, groups, definitions, disabled, quiet_hours }
     }
 
     /// Adds the rules of a further file.
@@ -133,6 +137,7 @@ impl RuleSet {
         for (added, rule) in self.list[first..].iter_mut().zip(queries) {
             *added = Rule { pattern: added.pattern.clone(), ..rule };
         }
+        self.definitions.extend(other.definitions);
         self.disabled.extend(other.disabled);
         self.quiet_hours = self.quiet_hours.take().or(other.quiet_hours);
         Ok(())
@@ -195,7 +200,19 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     }
     check_rule_set(&rules, &mut errors);
     let list = rules.into_iter().map(|(rule, _)| rule).collect();
-    errors.finish(file, RuleSet { list, groups, disabled, quiet_hours: quiet })
+    let definitions = definitions(file, text);
+    errors.finish(file, RuleSet { list, groups, definitions, disabled, quiet_hours: quiet })
+}
+
+/// Returns the keys of each rule as they are written, by the name of the rule.
+fn definitions(file: &Path, text: &str) -> BTreeMap<String, (String, serde_json::Value)> {
+    let document: serde_json::Value = toml::from_str(text).unwrap_or_default();
+    let definition = |table: &serde_json::Value| {
+        let mut keys = table.as_object()?.clone();
+        let name = keys.remove("name")?.as_str()?.to_owned();
+        Some((name, (file.display().to_string(), keys.into())))
+    };
+    document["rule"].as_array().into_iter().flatten().filter_map(definition).collect()
 }
 
 /// Checks for errors that concern several rules: too many rules, and duplicate names.

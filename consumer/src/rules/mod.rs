@@ -28,11 +28,12 @@ pub mod query;
 mod quiet_hours;
 pub(crate) mod runtime_rules;
 pub mod state_machine;
+pub mod stored;
 mod template;
 mod threshold;
 mod values;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::Pattern;
 pub use aklight_protocol::api::Severity;
@@ -56,6 +57,8 @@ pub struct RuleSet {
     pub list: Vec<Rule>,
     /// The groups of PromQL rules. Their alerting rules are also in `list`.
     pub groups: Vec<query::RuleGroup>,
+    /// The file and the keys of each rule of a TOML file, by its name, to be shown to users.
+    pub definitions: BTreeMap<String, (String, serde_json::Value)>,
     /// The names of rules that are disabled.
     pub disabled: BTreeSet<String>,
     /// The quiet hours: the time of day during which notifications about alerts are suppressed.

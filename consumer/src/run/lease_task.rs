@@ -61,7 +61,9 @@ impl MainLoop {
         let mut status = ConsumerStatus { takeovers: self.takeovers, ..self.engine.status() };
         if let Some(runner) = &self.group_runner {
             status.rules_version = runner.version();
-            status.rule_warnings.extend(runner.warnings());
+            status
+                .rule_warnings
+                .extend(runner.warnings().into_iter().chain(self.settings.warnings()));
             status.rule_warnings.sort_by_key(|warning| !warning.is_error);
             status.rule_warnings.truncate(WARNINGS_MAX);
         }
@@ -178,7 +180,8 @@ impl MainLoop {
                 info!(id, "another consumer with this id is active: waiting as standby");
             }
             LeaseStatus::Active { takeovers, .. } if !is_subscribed => {
-                if takeovers > 0 && !self.take_over().await {
+                // The alerts of a rule can be restored only if the rule is known.
+                if takeovers > 0 && !(self.has_settings && self.take_over().await) {
                     return Ok(());
                 }
                 self.takeovers = takeovers;
@@ -190,6 +193,10 @@ impl MainLoop {
             _ => {}
         }
         self.update_group_runner();
+        let is_active = self.group_runner.is_some();
+        self.settings
+            .is_active
+            .send_if_modified(|it| std::mem::replace(it, is_active) != is_active);
         let can_evaluate = self.can_evaluate();
         if can_evaluate != std::mem::replace(&mut self.is_evaluating, can_evaluate) && is_subscribed
         {

@@ -36,7 +36,10 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
     file_mode::set_private_umask();
     let clock = SystemClock::shared();
     let progress = EvalProgress::new(Arc::clone(&clock));
-    let has_channels = watchdog::start(&args, &progress, &clock).context(RUNTIME_ERROR)?;
+    let has_own_channel = watchdog::start(&args, &progress, &clock).context(RUNTIME_ERROR)?;
+    let has_channels = || {
+        has_own_channel || args.persistent && crate::has_stored_channel(&args.offsets_dir, &args.id)
+    };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -52,7 +55,7 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
         let panicked =
             |_| Err(anyhow!("the consumer panicked: please report this bug with its log"));
         let error = match attempt.unwrap_or_else(panicked) {
-            Err(error) if has_channels && !is_duplicate(&error) => format!("{error:#}"),
+            Err(error) if has_channels() && !is_duplicate(&error) => format!("{error:#}"),
             result => break result,
         };
         progress.set_error(FailureSource::Startup, Some(error.clone()));

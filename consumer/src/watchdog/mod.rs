@@ -28,13 +28,14 @@ use std::time::Duration;
 
 use aklight_app::format::format_duration;
 use aklight_common::clock::SharedClock;
+use aklight_protocol::api::{SettingKind, SettingView};
 use aklight_protocol::wire::command::check_client_id;
 use detector::{OutageDetector, OutageTransition};
 use outbox::WatchdogOutbox;
 pub(crate) use progress::{EvalProgress, FailureSource};
 pub use supervised::SupervisorWatchdog;
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tracing::error;
 
 use crate::ConsumerArgs;
@@ -44,6 +45,7 @@ use crate::notify::Notifier;
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
 use crate::rules::{ChangeKind, Severity};
+use crate::stored_settings::{self, ChannelClient};
 
 /// How often the watchdog checks the progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -54,6 +56,9 @@ const RETRY_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// How long the watchdog waits for the file of the previous run, because the disk may hang.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often the file of the stored channels is read. It is half of the shortest timeout.
+const STORED_CHANNELS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pause after a failed write of the file.
 const SAVE_BACKOFF: Duration = Duration::from_secs(5);
@@ -91,6 +96,9 @@ fn start_thread(
         clock: Arc::clone(clock),
         policy,
         has_invalid_channels: !errors.is_empty(),
+        own_notifiers: notifiers,
+        stored_channels: Vec::new(),
+        sender_tasks: JoinSet::new(),
         senders: Vec::new(),
         events_tx,
         outbox: WatchdogOutbox::default(),
@@ -98,7 +106,7 @@ fn start_thread(
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let thread = std::thread::Builder::new().name("watchdog".to_owned());
-    thread.spawn(move || runtime.block_on(watchdog.run(notifiers, events)))?;
+    thread.spawn(move || runtime.block_on(watchdog.run(events)))?;
     Ok(has_channels)
 }
 
@@ -108,6 +116,9 @@ struct Watchdog {
     clock: SharedClock,
     policy: RetryPolicy,
     has_invalid_channels: bool,
+    own_notifiers: Vec<Notifier>,
+    stored_channels: Vec<SettingView>,
+    sender_tasks: JoinSet<()>,
     /// Each recipient, with the queue of the task that sends to it.
     senders: Vec<(Destination, mpsc::Sender<SendRequest>)>,
     events_tx: mpsc::Sender<DeliveryEvent>,
@@ -117,13 +128,18 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    async fn run(mut self, notifiers: Vec<Notifier>, mut events: mpsc::Receiver<DeliveryEvent>) {
+    async fn run(mut self, mut events: mpsc::Receiver<DeliveryEvent>) {
         let started_ms = self.clock.monotonic_ms();
-        self.add_senders(notifiers);
+        self.add_senders();
+        let (stored_tx, mut stored) = mpsc::channel(1);
         let (outbox_tx, outbox_rx) = watch::channel(WatchdogOutbox::default());
         // An invalid id is reported like every other invalid setting, and must not become a path.
         if self.args.persistent && check_client_id(self.args.id.as_bytes()).is_ok() {
             let path = state_file::watchdog_path(&self.args.offsets_dir, &self.args.id);
+            tokio::spawn(watch_stored_channels(Arc::new(self.args.clone()), stored_tx));
+            if let Ok(Some(channels)) = tokio::time::timeout(LOAD_TIMEOUT, stored.recv()).await {
+                self.set_stored_channels(channels);
+            }
             self.outbox = load(path.clone()).await.unwrap_or_default();
             self.outbox.resume(&self.destinations());
             tokio::spawn(save(path, outbox_rx));
@@ -141,6 +157,7 @@ impl Watchdog {
                     }
                 }
                 Some(event) = events.recv() => self.on_delivery_event(event),
+                Some(channels) = stored.recv() => self.set_stored_channels(channels),
             }
             self.dispatch();
             if *outbox_tx.borrow() != self.outbox {
@@ -153,20 +170,35 @@ impl Watchdog {
         self.senders.iter().map(|(destination, _)| destination.clone()).collect()
     }
 
+    /// Starts all sender tasks anew if the stored channels have changed.
+    fn set_stored_channels(&mut self, channels: Vec<SettingView>) {
+        if channels != self.stored_channels {
+            (self.stored_channels, self.sender_tasks) = (channels, JoinSet::new());
+            self.senders.clear();
+            self.in_flight.clear();
+            self.add_senders();
+            self.outbox.resume(&self.destinations());
+        }
+    }
+
     /// Starts a sender task for each channel that has none yet.
-    fn add_senders(&mut self, notifiers: Vec<Notifier>) {
-        let existing = self.destinations();
-        for notifier in notifiers {
-            let destinations = notifier.destinations();
-            if destinations.iter().any(|destination| existing.contains(destination)) {
+    fn add_senders(&mut self) {
+        let Self { args, policy, clock, stored_channels, .. } = &*self;
+        let own = self.own_notifiers.iter().map(|it| ChannelClient::own(args, it.clone()));
+        let own = own.filter(|own| stored_channels.iter().all(|it| it.name != own.name));
+        let stored =
+            stored_channels.iter().flat_map(|it| ChannelClient::stored(args, it, policy, clock));
+        for ChannelClient { notifier, ui_url, .. } in own.chain(stored).collect::<Vec<_>>() {
+            let (mut destinations, existing) = (notifier.destinations(), self.destinations());
+            destinations.retain(|destination| !existing.contains(destination));
+            if destinations.is_empty() {
                 continue;
             }
             let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
             self.senders.extend(destinations.into_iter().map(|to| (to, requests.clone())));
             let (policy, clock) = (self.policy.clone(), Arc::clone(&self.clock));
             let sender = NotificationSender::new(&self.args.id, notifier, policy, clock);
-            let sender = sender.with_ui_url(self.args.channels.ui_url());
-            tokio::spawn(sender.run(queue, self.events_tx.clone()));
+            self.sender_tasks.spawn(sender.with_ui_url(ui_url).run(queue, self.events_tx.clone()));
         }
     }
 
@@ -174,8 +206,8 @@ impl Watchdog {
         if self.has_invalid_channels {
             // The file of a secret may have appeared since the start.
             let (notifiers, errors) = self.args.channels.resolve_each(&self.policy, &self.clock);
-            self.has_invalid_channels = !errors.is_empty();
-            self.add_senders(notifiers);
+            (self.own_notifiers, self.has_invalid_channels) = (notifiers, !errors.is_empty());
+            self.add_senders();
         }
         let Some(alert) = self.build_alert(transition) else { return };
         self.outbox.push(&alert, &self.destinations(), &self.args.id);
@@ -244,9 +276,27 @@ impl Watchdog {
     }
 }
 
+/// Sends the consumer's copy of the stored channels at regular intervals.
+async fn watch_stored_channels(args: Arc<ConsumerArgs>, channels: mpsc::Sender<Vec<SettingView>>) {
+    loop {
+        let args = Arc::clone(&args);
+        // A copy that cannot be read, as after a disk error, must not remove the channels.
+        let loaded = spawn_blocking(move || {
+            let channels = stored_settings::load(&args, SettingKind::Channels);
+            let is_unreadable =
+                channels.is_empty() && crate::has_stored_channel(&args.offsets_dir, &args.id);
+            (!is_unreadable).then_some(channels)
+        });
+        if let Ok(Some(loaded)) = loaded.await {
+            let _ = channels.send(loaded).await;
+        }
+        tokio::time::sleep(STORED_CHANNELS_INTERVAL).await;
+    }
+}
+
 /// Reads the state that the previous run saved. Returns `None` if there is none, or if it cannot be read in time.
 async fn load(path: PathBuf) -> Option<WatchdogOutbox> {
-    let read = spawn_blocking(move || state_file::read_watchdog(&path));
+    let read = spawn_blocking(move || state_file::read_companion(&path));
     let content = tokio::time::timeout(LOAD_TIMEOUT, read).await.ok()?.ok()?.ok()?;
     serde_json::from_slice(&content).ok()
 }
@@ -256,7 +306,8 @@ async fn save(path: PathBuf, mut states: watch::Receiver<WatchdogOutbox>) {
     while states.changed().await.is_ok() {
         let (path, state) = (path.clone(), states.borrow_and_update().clone());
         let content = serde_json::to_vec(&state).ok().filter(|_| !state.is_empty());
-        let written = spawn_blocking(move || state_file::write_watchdog(&path, content.as_deref()));
+        let written =
+            spawn_blocking(move || state_file::write_companion(&path, content.as_deref()));
         if !matches!(written.await, Ok(Ok(()))) {
             tokio::time::sleep(SAVE_BACKOFF).await;
             states.mark_changed();

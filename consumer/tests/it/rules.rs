@@ -667,12 +667,13 @@ fn a_promql_alert_waits_for_its_for_and_keep_firing_for() {
     let changes: String = (1..)
         .zip("xx.xxx.x...xxx...".chars())
         .map(|(minute, present)| {
+            let ms = minute * 60_000;
             let sample =
-                QuerySample { labels: Labels::new([("a", "b")]), ms: 0, value: f64::NAN.into() };
+                QuerySample { labels: Labels::new([("a", "b")]), ms, value: f64::NAN.into() };
             let result = Vec::from_iter((present == 'x').then_some(sample));
-            let evaluation =
-                group.rules[0].evaluate(&group, minute * 60_000, &result).expect("few");
-            let alerts = backtest.process_evaluation(&evaluation).expect("few");
+            let alerts = backtest
+                .process_results((&group, &group.rules[0]), [ms].into_iter(), result)
+                .expect("few");
             alerts.first().map_or(".", |it| &it.alert.state()[..1])
         })
         .collect();

@@ -54,6 +54,7 @@ const ROLES: [(&str, &[&str]); 4] = [
         &[
             "read #",
             "read $SYS/metrics/#",
+            "read $SYS/settings/#",
             "write alerts/#",
             "write consumers/#",
             "write deliveries/#",

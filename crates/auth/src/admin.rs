@@ -299,6 +299,26 @@ impl Principal {
         Ok(token::link(url, &claims.sign(&self.state.snapshot().secrets)))
     }
 
+    /// Returns the token with which a host gets the key `id`, once. That key must have only the permission `grant`, so
+    /// that a host whose name is that of another key does not get that key.
+    ///
+    /// # Errors
+    /// When there is no such key, it has other permissions, or the principal does not manage it.
+    pub fn join_token(&self, id: &str, grant: &PermissionGrant) -> Result<String, AuthError> {
+        let key = self.managed_account("make a join token for", AccountKind::Key, id)?;
+        self.require_secret()?;
+        if key.grants != std::slice::from_ref(grant) {
+            let text = format!(
+                "the key {} exists, and is not that of this host: choose another name",
+                key.name
+            );
+            return Err(AuthError::Conflict(text));
+        }
+        self.audit(&format!("make a join token for {}", key.name));
+        let claims = Claims::new(TokenPurpose::Join, &key.name, key.generation, self.state.now());
+        Ok(claims.sign(&self.state.snapshot().secrets))
+    }
+
     /// Returns the claims of a new token. A principal that has presented a token gets no new token, because a stolen
     /// token could otherwise be renewed forever.
     fn new_claims(&self, purpose: TokenPurpose) -> Result<Claims, AuthError> {

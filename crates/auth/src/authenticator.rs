@@ -9,6 +9,7 @@
 
 use std::net::IpAddr;
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use aklight_common::clock::SharedClock;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use crate::account::{AccountKind, ROOT, normalize_name};
 use crate::acl::Acl;
 use crate::audit::{AuditEntry, AuditLog};
-use crate::directory::AccountDirectory;
+use crate::directory::{AccountDirectory, DirectoryChange};
 use crate::error::AuthError;
 use crate::password::PasswordHasher;
 use crate::principal::Principal;
@@ -44,12 +45,18 @@ pub struct AuthConfig {
     pub secrets: Option<ClusterSecrets>,
     /// The limit on password attempts for one account name, per minute.
     pub logins_per_minute: NonZeroU32,
+    /// The file of the secret that encrypts stored settings if there are no `secrets`.
+    pub settings_secret_file: Option<PathBuf>,
 }
 
 impl AuthConfig {
     /// Authentication off, and no secret.
-    pub const DISABLED: Self =
-        Self { allows_anonymous: true, secrets: None, logins_per_minute: LOGINS_PER_MINUTE };
+    pub const DISABLED: Self = Self {
+        allows_anonymous: true,
+        secrets: None,
+        logins_per_minute: LOGINS_PER_MINUTE,
+        settings_secret_file: None,
+    };
 }
 
 /// The credential that a client presents. This type has no `Debug`, so that a secret cannot reach a log by accident.
@@ -109,6 +116,7 @@ pub struct RedeemedLoginLink {
 /// Checks the credentials of a broker's clients.
 pub struct Authenticator {
     pub(crate) state: Arc<AuthState>,
+    pub(crate) settings_secret_file: Option<PathBuf>,
     allows_anonymous: bool,
     logins_per_name: KeyedRateLimiter<String>,
     logins_per_address: KeyedRateLimiter<IpAddr>,
@@ -118,12 +126,14 @@ impl Authenticator {
     /// Creates an authenticator. It knows only `root` until [`Self::set_directory`] is called.
     #[must_use]
     pub fn new(config: AuthConfig, clock: SharedClock) -> Arc<Self> {
-        let AuthConfig { allows_anonymous, secrets, logins_per_minute } = config;
+        let AuthConfig { allows_anonymous, secrets, logins_per_minute, settings_secret_file } =
+            config;
         let has_secret = secrets.is_some();
         let secrets = Arc::new(secrets.unwrap_or_else(ClusterSecrets::random));
         let per_address = logins_per_minute.saturating_mul(USERS_PER_ADDRESS);
         Arc::new(Self {
             allows_anonymous,
+            settings_secret_file,
             logins_per_name: KeyedRateLimiter::new(Quota::per_minute(logins_per_minute), &clock),
             logins_per_address: KeyedRateLimiter::new(Quota::per_minute(per_address), &clock),
             state: Arc::new(AuthState {
@@ -374,6 +384,34 @@ impl Authenticator {
             Ok((self.new_principal(Identity { token: None, ..identity }, from)?, link))
         };
         redeem().inspect_err(|error| self.record_denial(from, "log in with a link", error))
+    }
+
+    /// Checks a join token. Returns its principal, the change that gives its key a new secret, and that new key. The
+    /// change also makes the token invalid, so a token works once.
+    ///
+    /// # Errors
+    /// When the token is invalid, has expired or was used.
+    pub fn redeem_join_token(
+        &self,
+        from: IpAddr,
+        token: &str,
+    ) -> Result<(Principal, DirectoryChange, String), AuthError> {
+        let redeem = || {
+            let snapshot = self.state.snapshot();
+            let identity = self.token_identity(&snapshot, token, TokenPurpose::Join)?;
+            let old = snapshot.directory()?.account(&identity.name);
+            let old = old.filter(|it| it.generation == identity.generation).ok_or_else(|| {
+                AuthError::unauthorized(
+                    "the join token was used, or its key was deleted: `aklight hosts add` prints a new one",
+                )
+            })?;
+            let mut account = old.revised();
+            account.rotate_credentials();
+            let key = snapshot.secrets.key(&account.name, account.generation);
+            let change = DirectoryChange::Put { account, replaces: Some(old.revision) };
+            Ok((self.new_principal(Identity { token: None, ..identity }, from)?, change, key))
+        };
+        redeem().inspect_err(|error| self.record_denial(from, "JOIN", error))
     }
 }
 

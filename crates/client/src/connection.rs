@@ -13,6 +13,7 @@ use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::record::RecordAttributesBuf;
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use aklight_protocol::api::SettingView;
 use aklight_protocol::wire::{
     Command, ErrorCode, Line, LineDecoder, ProduceOptions, Reply, WireError,
 };
@@ -89,6 +90,46 @@ impl Client {
             Err(ClientError::Login { error, .. }) => Err(error.into()),
             Err(error) => Err(DialError::Other(error.to_string())),
         }
+    }
+
+    /// Exchanges the secret of a join token for the key of its host, as `id.secret`. A token works once.
+    #[doc(hidden)]
+    pub async fn join(config: ClientConfig, secret: &str) -> Result<String, ClientError> {
+        let mut attempts = Vec::new();
+        for broker in &config.brokers {
+            let stream = match dial(&config, broker).await {
+                Ok((stream, _)) => stream,
+                Err(DialError::Login(error)) => {
+                    return Err(ClientError::Login { broker: broker.clone(), error });
+                }
+                Err(DialError::Other(reason)) => {
+                    attempts.push(format!("{broker} ({reason})"));
+                    continue;
+                }
+            };
+            let (config, broker, decoder) =
+                (config.clone(), broker.clone(), LineDecoder::new(REPLY_BYTES_MAX));
+            let (mut client, mut key) =
+                (Self { config, broker, stream, decoder, out: Vec::new() }, String::new());
+            let mut visit = |_: &str, _, payload: &[u8]| {
+                std::str::from_utf8(payload).ok().map(|it| key.push_str(it))
+            };
+            client.request_rows(&Command::Join { token: secret.as_bytes() }, &mut visit).await?;
+            return Ok(key);
+        }
+        Err(ClientError::NoBroker { tried: attempts.join(", ") })
+    }
+
+    /// Returns the stored settings that a consumer or a producer applies, with their secrets. `scope` is `channels`,
+    /// `rules`, or `targets/HOST`.
+    #[doc(hidden)]
+    pub async fn settings(&mut self, scope: &str) -> Result<Vec<SettingView>, ClientError> {
+        let mut settings = Vec::new();
+        let mut visit = |_: &str, _, payload: &[u8]| {
+            serde_json::from_slice(payload).ok().map(|it| settings.push(it))
+        };
+        self.request_rows(&Command::Settings { scope }, &mut visit).await?;
+        Ok(settings)
     }
 
     async fn handshake(&mut self, auth: Vec<u8>) -> Result<(), ClientError> {
@@ -204,10 +245,28 @@ impl Client {
     /// # Errors
     /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn fetch(&mut self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
-        let mut messages = Vec::new();
-        let next =
-            self.fetch_each(request, &mut |reply| push_message(reply, &mut messages)).await?;
+        let (mut messages, mut time_ms) = (Vec::new(), None);
+        let mut on_line = |reply: Reply<'_>| match reply {
+            Reply::Time(ms) => time_ms.replace(ms).is_none(),
+            reply => {
+                let message =
+                    Message::from_reply(reply).map(|it| Message { time_ms: time_ms.take(), ..it });
+                message.map(|it| messages.push(it)).is_some()
+            }
+        };
+        let next = self.fetch_each(request, &mut on_line).await?;
         Ok(FetchResponse { messages, next })
+    }
+
+    /// Makes later fetches of this connection set [`Message::time_ms`], unless the broker's release is too old for that.
+    ///
+    /// # Errors
+    /// Returns an error if no reply arrives.
+    pub async fn request_timestamps(&mut self) -> Result<(), ClientError> {
+        match self.request_ok(&Command::Timestamps).await {
+            Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => Ok(()),
+            result => result,
+        }
     }
 
     /// Sends a FETCH and calls `on_line` with each line of the reply, as [`Self::request_list`] does. Returns the
@@ -471,7 +530,7 @@ impl Client {
                 }
                 Reply::Err(error) => Err(ClientError::Rejected(error)),
                 reply => {
-                    count += 1;
+                    count += u64::from(!matches!(reply, Reply::Time(_)));
                     let kind = reply_name(&reply);
                     if on_line(reply) {
                         return true;

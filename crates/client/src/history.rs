@@ -52,7 +52,7 @@ impl HistoryRequest {
 type RowVisitor<'a> = &'a mut (dyn FnMut(&str, u64, &[u8]) -> Option<()> + Send);
 
 impl Client {
-    async fn request_rows(
+    pub(super) async fn request_rows(
         &mut self,
         command: &Command<'_>,
         visit: RowVisitor<'_>,

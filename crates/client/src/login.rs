@@ -5,7 +5,7 @@
 //! program runs.
 //!
 //! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--allow-plaintext-auth`. Other
-//! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
+//! modules get a key to send only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
 //! child process through a pipe.
 #![expect(clippy::disallowed_methods, reason = "reads the files of keys and certificates")]
 
@@ -102,6 +102,14 @@ impl Login {
     #[must_use]
     pub fn or_ca_pem(self, pem: String) -> Self {
         Self { ca_source: self.ca_source.or(Some(CaSource::Pem(pem))), ..self }
+    }
+
+    /// Returns the key as material for another key. It is empty if there is none, or it cannot be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn key_material(&self) -> Vec<u8> {
+        let only_key = Self { ca_source: None, ..self.clone() };
+        only_key.read().ok().and_then(|it| it.key).map(|key| key.0.into_bytes()).unwrap_or_default()
     }
 
     /// Returns the account that the key or the token names, or `None` if there is none or it cannot be read.

@@ -20,6 +20,8 @@ pub struct Message {
     pub payload: Bytes,
     /// The record's headers, and whether its key or payload is null. Set only if the client requested headers.
     pub attributes: RecordAttributesBuf,
+    /// When a broker accepted the record, in Unix milliseconds. Set only by a fetch after `Client::request_timestamps`.
+    pub time_ms: Option<u64>,
 }
 
 impl Message {
@@ -35,6 +37,7 @@ impl Message {
             key: Bytes::from(key.into_owned()),
             payload: Bytes::from(payload.into_owned()),
             attributes,
+            time_ms: None,
         })
     }
 }

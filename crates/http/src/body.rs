@@ -74,7 +74,22 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
         let (parts, mut body) = request.into_parts();
         check_content_type(&parts.headers)?;
         let bytes = read(&mut body).await?;
-        serde_json::from_slice(&bytes).map(Self).map_err(Problem::bad_request)
+        let parsed = serde_json::from_slice(&bytes).map(Self);
+        parsed.map_err(|error| with_failed_field::<T>(Problem::bad_request(error), &bytes))
+    }
+}
+
+/// Adds to the error of a body the top-level field that cannot be parsed. The body is parsed again for that, because
+/// tracking the field would slow down every request.
+pub(super) fn with_failed_field<'a, T: serde::Deserialize<'a>>(
+    problem: Problem,
+    json: &'a [u8],
+) -> Problem {
+    let parsed =
+        serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(json));
+    match parsed.as_ref().err().and_then(|error| error.path().iter().next()) {
+        Some(serde_path_to_error::Segment::Map { key }) => problem.with_field(key),
+        _ => problem,
     }
 }
 

@@ -14,6 +14,12 @@ pub struct HttpConfig {
     pub metric_names: MetricNamingScheme,
     /// The external URL of the web UI (`--public-url`).
     pub public_url: Option<String>,
+    /// The address that this broker advertises for the line protocol.
+    pub line_address: String,
+    /// The address that this broker advertises to Kafka clients, if it accepts them.
+    pub kafka_address: Option<String>,
+    /// The address for MQTT clients, if it accepts them: `--mqtt-advertise`, or `:PORT`.
+    pub mqtt_address: Option<String>,
     /// Whether the broker runs with `--insecure`.
     pub is_insecure: bool,
     /// Whether plain text is refused (`--tls required`).

@@ -8,6 +8,9 @@
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and users' actions on alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`
+//! - `/settings`: channels, rules, scrape targets, pinned charts and retention: `settings`
+//! - `/api/diagnostics`: the findings of `aklight doctor`: `diagnostics`
+//! - `/jobs`, `/sql`: commands for the jobs server, and its results: `jobs`
 //! - `/streams`: the streams that hold the topics: `streams`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `POST /`: the API of Amazon SQS: `sqs`
@@ -29,9 +32,11 @@ mod cluster;
 mod config;
 mod credential;
 mod csrf;
+mod diagnostics;
 mod grpc;
 mod health;
 mod ingest;
+mod jobs;
 mod limits;
 mod messages;
 mod metrics;
@@ -39,6 +44,7 @@ mod problem;
 mod prometheus;
 mod routes;
 mod schemas;
+mod settings;
 mod sqs;
 mod sse_wait;
 mod streams;
@@ -95,6 +101,7 @@ pub(crate) struct AppState {
     store_cell: StoreCell,
     authenticator: Arc<Authenticator>,
     config: HttpConfig,
+    clock: SharedClock,
     origin_policy: OriginPolicy,
     limits: ConcurrencyLimits,
     events: Arc<EventLog>,
@@ -169,7 +176,8 @@ impl HttpServer {
         let state = Arc::new(AppState {
             origin_policy: OriginPolicy::new(store.clone(), &config, is_auth_disabled),
             limits: ConcurrencyLimits::new(&clock),
-            api: ApiLimits::new(clock),
+            api: ApiLimits::new(clock.clone()),
+            clock,
             streams: SseState::default(),
             response_budget: Arc::default(),
             metrics: MetricsState::new(&telemetry.stats, config.metric_names),

@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use aklight_auth::AuthError;
+use aklight_protocol::api::FieldError;
 use aklight_store::StoreError;
 use axum::Json;
 use axum::body::to_bytes;
@@ -39,6 +40,9 @@ pub(super) struct ProblemDetails<'a> {
     detail: &'a str,
     /// The same as `detail`.
     error: &'a str,
+    /// The field of the request that is not valid, if it is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    field: Option<&'a str>,
 }
 
 /// The reason why a request was rejected or failed.
@@ -48,11 +52,17 @@ pub(crate) struct Problem {
     pub(super) text: String,
     /// The time after which the client may try again, if it is known.
     retry_after: Option<Duration>,
+    field: Option<String>,
 }
 
 impl Problem {
     pub(super) fn new(status: StatusCode, text: impl ToString) -> Self {
-        Self { status, text: text.to_string(), retry_after: None }
+        Self { status, text: text.to_string(), retry_after: None, field: None }
+    }
+
+    /// Names the field of the request that has caused this error.
+    pub(super) fn with_field(self, field: &str) -> Self {
+        Self { field: Some(field.to_owned()), ..self }
     }
 
     /// Returns a response with the status and the headers of this error, and with another body.
@@ -118,6 +128,21 @@ impl From<StoreError> for Problem {
     }
 }
 
+impl From<FieldError> for Problem {
+    fn from(error: FieldError) -> Self {
+        Self::bad_request(&error).with_field(&error.field)
+    }
+}
+
+impl From<aklight_promql::Error> for Problem {
+    fn from(error: aklight_promql::Error) -> Self {
+        match error {
+            aklight_promql::Error::Invalid(text) => Self::bad_request(text).with_field("expr"),
+            error => Self::new(StatusCode::CONFLICT, error).with_field("expr"),
+        }
+    }
+}
+
 impl From<AuthError> for Problem {
     fn from(auth_error: AuthError) -> Self {
         let (status, retry_after) = match auth_error {
@@ -131,7 +156,7 @@ impl From<AuthError> for Problem {
             AuthError::Conflict(_) => (StatusCode::CONFLICT, None),
             AuthError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, None),
         };
-        Self { status, text: auth_error.to_string(), retry_after }
+        Self { status, text: auth_error.to_string(), retry_after, field: None }
     }
 }
 
@@ -143,6 +168,7 @@ impl IntoResponse for Problem {
             status: self.status.as_u16(),
             detail: &self.text,
             error: &self.text,
+            field: self.field.as_deref(),
         };
         self.with_body(([(header::CONTENT_TYPE, PROBLEM_JSON)], Json(details)))
     }

@@ -18,15 +18,20 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 use utoipa::OpenApi;
 
-use super::api::{actions, custom_metrics, forget, history, last, live, records, series};
-use super::auth::{accounts, login, oauth, sessions};
+use super::api::{
+    actions, custom_metrics, forget, history, last, live, overview, records, series, server,
+};
+use super::auth::{accounts, join, login, oauth, sessions};
 use super::auth_layer::{self, AuthLayer, RoutePolicy};
 use super::ingest::{otlp, remote_write};
 use super::limits::{ConnectionContext, RequestClass};
-use super::messages::{consumers, queue_messages, queues, stream, topics};
+use super::messages::{consumers, queue_messages, queues, stream, topic_tree, topics};
 use super::problem::Problem;
 use super::prometheus::{labels, query, rules};
-use super::{SharedState, assets, auth, cluster, health, metrics, sqs, streams};
+use super::settings::{channel_test, preview};
+use super::{
+    SharedState, assets, auth, cluster, diagnostics, health, jobs, metrics, settings, sqs, streams,
+};
 
 /// One route of the HTTP interface.
 pub struct Route {
@@ -61,8 +66,48 @@ macro_rules! delete { ($($row:tt)*) => { row!(delete, "DELETE", $($row)*) } }
 /// Returns all routes.
 #[must_use]
 pub fn routes() -> Vec<Route> {
-    let tables = [broker_routes(), messaging_routes(), stream_routes(), metrics_routes()];
+    let tables = [
+        broker_routes(),
+        messaging_routes(),
+        stream_routes(),
+        metrics_routes(),
+        settings_routes(),
+        job_routes(),
+    ];
     tables.into_iter().flatten().collect()
+}
+
+/// Returns the routes of stored settings. The store checks the permissions for each kind.
+fn settings_routes() -> Vec<Route> {
+    use RequestClass::{Interactive, Messages, Promql};
+    use RoutePolicy::{AllTopics, AnyPermission, AnyTopic};
+    let editor = AnyPermission(&[Admin, Write]);
+    vec![
+        get!("/settings/{kind}", AnyPermission(&[Read, Admin]), settings::list)
+            .with_class(Interactive),
+        put!("/settings/{kind}/{name}", editor, settings::put).with_class(Promql),
+        delete!("/settings/{kind}/{name}", editor, settings::delete).with_class(Interactive),
+        post!("/api/alerts/test", AllTopics(Admin, "#"), channel_test::handler)
+            .with_class(Messages),
+        post!("/api/alerts/preview", AnyTopic(Read), preview::handler).with_class(Promql),
+    ]
+}
+
+/// Returns the routes of jobs and SQL.
+fn job_routes() -> Vec<Route> {
+    use RequestClass::{Interactive, Promql};
+    let (reader, submitter) = (
+        RoutePolicy::AnyTopic(Read),
+        RoutePolicy::AllTopics(Write, aklight_protocol::jobs::COMMANDS),
+    );
+    vec![
+        get!("/jobs/{name}/failures", reader, jobs::failures).with_class(Interactive),
+        post!("/jobs/{name}/stop", submitter, jobs::stop).with_class(Interactive),
+        post!("/jobs/{name}/retry", submitter, jobs::retry).with_class(Interactive),
+        post!("/sql", submitter, jobs::start_query).with_class(Promql),
+        get!("/sql/{id}", reader, jobs::query_status).with_class(Interactive),
+        delete!("/sql/{id}", submitter, jobs::stop_query).with_class(Interactive),
+    ]
 }
 
 /// Returns the routes that manage streams.
@@ -125,6 +170,7 @@ fn messaging_routes() -> Vec<Route> {
     let publisher = queue_user;
     vec![
         get!("/messages/topics", reader, topics::list).with_class(Interactive),
+        get!("/messages/tree", reader, topic_tree::handler).with_class(Interactive),
         post!("/messages/topics", writer, topics::create).with_class(Interactive),
         delete!("/messages/topics/{*name}", writer, topics::delete).with_class(Interactive),
         post!("/messages/messages/topic/{*name}", publisher, topics::publish).with_class(Messages),
@@ -139,6 +185,8 @@ fn messaging_routes() -> Vec<Route> {
         get!("/messages/queues/{name}", viewer, queues::get).with_class(Interactive),
         patch!("/messages/queues/{name}", worker, queues::update).with_class(Interactive),
         delete!("/messages/queues/{name}", worker, queues::delete).with_class(Interactive),
+        get!("/messages/queues/{name}/messages", AnyPermission(&[Consume, Read]), queues::peek)
+            .with_class(Interactive),
         post!("/messages/queues/{name}/purge", worker, queues::purge).with_class(Interactive),
         post!("/messages/queues/{name}/redrive", worker, queues::redrive).with_class(Interactive),
         post!("/messages/messages/queue/{name}", writer, queue_messages::send).with_class(Messages),
@@ -173,6 +221,10 @@ fn broker_routes() -> Vec<Route> {
         get!("/debug/events", AllTopics(Read, "#"), health::events),
         get!("/metrics", AnyTopic(Read), metrics::handler).with_class(Scrapes),
         get!("/api/last", AnyTopic(Read), last::handler).with_class(Interactive),
+        get!("/api/overview", AnyTopic(Read), overview::handler).with_class(Interactive),
+        get!("/api/diagnostics", AnyTopic(Read), diagnostics::handler).with_class(Interactive),
+        get!("/api/server", Authenticated, server::info),
+        get!("/api/storage", AllTopics(Read, "#"), server::storage).with_class(Interactive),
         get!("/api/history", AnyTopic(Read), history::handler).with_class(Interactive),
         get!("/api/series", AnyTopic(Read), series::list).with_class(Interactive),
         post!("/api/series/flush", admin, series::flush).with_class(ClusterChanges),
@@ -199,6 +251,7 @@ fn broker_routes() -> Vec<Route> {
         get!("/auth/sessions", Authenticated, sessions::list).with_class(Accounts),
         delete!("/auth/sessions/{id}", Authenticated, sessions::end).with_class(Accounts),
         post!("/auth/links", account_admin, accounts::link).with_class(Accounts),
+        post!("/auth/join-tokens", admin, join::create).with_class(Accounts),
         post!("/auth/register", account_admin, accounts::register).with_class(Accounts),
         get!("/auth/users", account_admin, accounts::list_users).with_class(Accounts),
         patch!("/auth/users/{name}", account_admin, accounts::edit_user).with_class(Accounts),

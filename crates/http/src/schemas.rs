@@ -20,6 +20,16 @@ struct Record {
     /// Pairs of a name and a value. Omitted if the list is empty.
     #[schema(nullable = false)]
     headers: Option<Vec<Vec<String>>>,
+    /// Only from `/api/records` and `/api/live`, like the following fields.
+    #[schema(nullable = false)]
+    partition: Option<u32>,
+    #[schema(nullable = false)]
+    offset: Option<u64>,
+    #[schema(nullable = false)]
+    key: Option<String>,
+    /// The exact payload, if it is not UTF-8.
+    #[schema(nullable = false)]
+    payload_base64: Option<String>,
 }
 
 #[derive(ToSchema)]

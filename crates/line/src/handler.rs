@@ -392,6 +392,19 @@ impl CommandHandler {
             | Command::Digest { .. } => {
                 Box::pin(super::history::handle(&self.store, command, &mut self.out)).await?;
             }
+            Command::Settings { scope } => {
+                let settings = self.store.settings_to_apply(scope).await?;
+                for setting in &settings {
+                    let (name, ms) = (setting.name.as_bytes().into(), setting.revision / 1000);
+                    let payload = serde_json::to_vec(setting).unwrap_or_default().into();
+                    self.out.push(&Reply::Row { name, ms, payload });
+                }
+                self.out.push(&Reply::End { count: settings.len() as u64, next: None });
+            }
+            Command::Join { .. } => {
+                let text = "this connection needs no join token: it has logged in, or authentication is off";
+                return Err(ErrorCode::BadCommand.with_message(text).into());
+            }
             Command::Cluster => fetch::cluster(&self.store, &mut self.out).await,
             Command::Ping { token } => {
                 self.store.wait_for_ack(self.last_ack).await?;
@@ -413,6 +426,10 @@ impl CommandHandler {
                 let text =
                     "this connection has already logged in: open another one for another key";
                 return Err(ErrorCode::BadCommand.with_message(text).into());
+            }
+            Command::Timestamps => {
+                self.out.show_timestamps();
+                self.out.push(&Reply::Ok);
             }
             Command::Headers => {
                 self.out.show_headers();

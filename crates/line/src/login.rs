@@ -5,6 +5,7 @@
 
 use std::io::{self, Cursor};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{AuthError, AuthRequest, ConnectionGuard, Credential, Principal};
@@ -36,7 +37,7 @@ pub(super) struct AuthenticatedClient {
 /// Authenticates the client of a new connection. Returns `None` if the client was refused or has disconnected.
 /// Afterwards, `reader` begins with the bytes that followed the `AUTH` line.
 pub(super) async fn authenticate(
-    store: &Store,
+    store: &Arc<Store>,
     connections_max: usize,
     peer_ip: IpAddr,
     reader: &mut BoxedReader,
@@ -63,7 +64,7 @@ pub(super) async fn authenticate(
 }
 
 struct LoginExchange<'a> {
-    store: &'a Store,
+    store: &'a Arc<Store>,
     connections_max: usize,
     peer_ip: IpAddr,
     writer: &'a mut BoxedWriter,
@@ -83,6 +84,7 @@ impl LoginExchange<'_> {
                 Ok(Command::Auth { token, restriction }) => {
                     return self.auth(token, restriction).await;
                 }
+                Ok(Command::Join { token }) => return self.join(token).await.map(|()| None),
                 Ok(Command::Quit) => return self.send(&Reply::Bye).await.map(|()| None),
                 // The line is valid, so its first field is the name of a command and cannot be a secret.
                 Ok(_) => {
@@ -135,6 +137,18 @@ impl LoginExchange<'_> {
             Err(auth_error) => {
                 self.send(&Reply::Err(errors::from_auth_error(&auth_error))).await.map(|()| None)
             }
+        }
+    }
+
+    /// Sends the key for which a join token is exchanged. The connection is closed afterwards.
+    async fn join(&mut self, token: &[u8]) -> io::Result<()> {
+        match self.store.redeem_join_token(self.peer_ip, &String::from_utf8_lossy(token)).await {
+            Ok(key) => {
+                let (name, payload) = (b"key"[..].into(), key.as_bytes().into());
+                self.send(&Reply::Row { name, ms: 0, payload }).await?;
+                self.send(&Reply::End { count: 1, next: None }).await
+            }
+            Err(error) => self.send(&Reply::Err(errors::from_store_error(&error))).await,
         }
     }
 

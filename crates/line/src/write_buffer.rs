@@ -47,6 +47,7 @@ pub(crate) struct WriteBuffer {
     stall_timeout: Duration,
     acks: u64,
     shows_headers: bool,
+    shows_timestamps: bool,
 }
 
 impl WriteBuffer {
@@ -60,12 +61,18 @@ impl WriteBuffer {
             stall_timeout,
             acks: 0,
             shows_headers: false,
+            shows_timestamps: false,
         }
     }
 
     /// Turns on the output of headers for all records that are added after this call.
     pub(crate) fn show_headers(&mut self) {
         self.shows_headers = true;
+    }
+
+    /// Turns on a TIME line before each record that [`Self::push_records`] adds.
+    pub(crate) fn show_timestamps(&mut self) {
+        self.shows_timestamps = true;
     }
 
     /// Whether records are shown with their headers.
@@ -106,7 +113,12 @@ impl WriteBuffer {
         remaining: &mut u64,
     ) -> Result<WriteProgress, StoreError> {
         self.flush_cumulative_acks();
-        records.write_lines(lines, from, remaining, self.start + FLUSH_BYTES, &mut self.bytes)
+        let (bytes_max, out) = (self.start + FLUSH_BYTES, &mut self.bytes);
+        if self.shows_timestamps {
+            records.write_lines::<true>(lines, from, remaining, bytes_max, out)
+        } else {
+            records.write_lines::<false>(lines, from, remaining, bytes_max, out)
+        }
     }
 
     /// Adds lines that other clients receive too.
@@ -248,7 +260,7 @@ impl<'a> FilteredRecords<'a> {
     ///
     /// # Errors
     /// When the stored data cannot be decoded.
-    fn write_lines(
+    fn write_lines<const WITH_TIMESTAMPS: bool>(
         &mut self,
         lines: &mut MessageLineEncoder,
         from: Offset,
@@ -266,6 +278,9 @@ impl<'a> FilteredRecords<'a> {
             if let Some(topic) = record.topic
                 && offset >= from
             {
+                if WITH_TIMESTAMPS {
+                    Reply::Time(record.time_us / 1000).encode(out);
+                }
                 lines.put(out, topic, offset, (record.key, record.payload), record.attributes);
                 *remaining -= 1;
             }

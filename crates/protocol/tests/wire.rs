@@ -160,6 +160,7 @@ fn command(values: &ProtocolValues) -> Command<'_> {
         12 => Command::Ping { token },
         13 => Command::Time,
         14 => Command::ForgetConsumer { id },
+        15 if values.flag => Command::Timestamps,
         15 => Command::Headers,
         16 => {
             let sequence = values.flag.then_some(values.a.max(1));

@@ -32,6 +32,10 @@ pub struct Queue {
     meta: QueueMeta,
     pub(crate) ranges: RangeIndex,
     pub(crate) failures: FailureLog,
+    /// The number of messages that have left the queue as dead letters.
+    pub(crate) dead_lettered: u64,
+    /// The number of messages that the last purge has removed. Checkpoints do not hold it.
+    purged: u64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -69,7 +73,15 @@ impl Queue {
         let (created, changed, created_ms, changed_ms) = (offset, offset, time_ms, time_ms);
         let meta = QueueMeta { created, created_ms, changed, changed_ms, sent: 0, moves: 0 };
         let (ranges, failures) = Default::default();
-        let mut queue = Self { name, settings: Arc::default(), meta, ranges, failures };
+        let mut queue = Self {
+            name,
+            settings: Arc::default(),
+            meta,
+            ranges,
+            failures,
+            dead_lettered: 0,
+            purged: 0,
+        };
         queue.ranges.limits = queue.limits();
         queue
     }
@@ -87,7 +99,15 @@ impl Queue {
     ) -> serde_json::Result<Self> {
         let QueueCheckpoint(name, settings, meta, failures, mut ranges) = saved;
         let settings = serde_json::from_slice(&settings)?;
-        let mut queue = Self { name, settings, meta, ranges: RangeIndex::default(), failures };
+        let mut queue = Self {
+            name,
+            settings,
+            meta,
+            ranges: RangeIndex::default(),
+            failures,
+            dead_lettered: 0,
+            purged: 0,
+        };
         ranges.iter_mut().for_each(|(_, range)| range.meta.start_timer(now));
         queue.ranges = RangeIndex::new(queue.limits(), ranges);
         Ok(queue)
@@ -147,7 +167,15 @@ impl Queue {
             settings: QueueSettings::clone(&self.settings),
             created_ms,
             changed_ms,
-            counts: QueueCounts { sent, ready, delayed, in_flight, moving, done },
+            counts: QueueCounts {
+                sent,
+                ready,
+                delayed,
+                in_flight,
+                moving,
+                done,
+                dead_lettered: self.dead_lettered,
+            },
             bytes: self.ranges.bytes,
             oldest_ms: self.ranges.by_id.values().next().map(|range| range.meta.sent_s * 1000),
         }
@@ -244,6 +272,7 @@ impl Queue {
                 messages.into_iter().for_each(|ids| self.remove(ids.range(), |_| true));
             }
             QueueEvent::Purge {} => {
+                self.purged = self.ranges.by_id.values().map(|range| u64::from(range.count)).sum();
                 (self.ranges, self.failures) =
                     (RangeIndex::new(self.limits(), []), FailureLog::default());
             }
@@ -315,6 +344,9 @@ impl Queue {
     fn remove(&mut self, ids: Range<u64>, predicate: impl Fn(&MessageMeta) -> bool) {
         for (id, range) in self.ranges.extract(ids, predicate) {
             self.failures.remove(IdRange(id, range.count).range());
+            if matches!(&range.meta.state, MessageState::Moving(it) if it.is_dead_letter) {
+                self.dead_lettered += u64::from(range.count);
+            }
         }
     }
 
@@ -374,6 +406,25 @@ impl Queue {
     #[must_use]
     pub fn in_flight(&self, receipts: &[Receipt]) -> Vec<MessageSlice> {
         receipts.iter().flat_map(|r| self.slices(r.ids(), is_in_flight_for(*r))).collect()
+    }
+
+    /// Returns the first `count` unacknowledged messages whose id is at least `from`, each with whether it is in flight.
+    #[must_use]
+    pub fn peek(&self, from: u64, count: usize) -> Vec<(MessageSlice, bool)> {
+        let ranges = self.ranges.overlapping(from..u64::MAX);
+        let ids = ranges.flat_map(|(first, range)| {
+            (first.max(from)..first + u64::from(range.count))
+                .map(|id| (id, range.meta.is_in_flight()))
+        });
+        let slice =
+            |(id, is_in_flight)| Some((self.slices(id..id + 1, |_| true).next()?, is_in_flight));
+        ids.take(count).filter_map(slice).collect()
+    }
+
+    /// Returns the number of messages that the last purge has removed.
+    #[must_use]
+    pub const fn purged(&self) -> u64 {
+        self.purged
     }
 
     /// Returns the offset of the record of an unacknowledged message.

@@ -17,7 +17,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aklight_auth::SECRET_FILE;
+use aklight_auth::{SECRET_FILE, SETTINGS_SECRET_FILE};
 use aklight_common::{BrokerId, PartitionId};
 use aklight_log::Disk;
 use aklight_log::disk::{DiskLock, replace_file};
@@ -42,9 +42,16 @@ pub const IDENTITY_FILE: &str = "broker.json";
 /// expected, because the file system creates it if the data directory is the root of a separate disk.
 #[must_use]
 pub fn is_expected_entry(name: &str) -> bool {
-    let has_known_prefix = [IDENTITY_FILE, STREAMS_FILE, SECRET_FILE, "metadata.log", "partition_"]
-        .iter()
-        .any(|own| name.starts_with(own));
+    let has_known_prefix = [
+        IDENTITY_FILE,
+        STREAMS_FILE,
+        SECRET_FILE,
+        SETTINGS_SECRET_FILE,
+        "metadata.log",
+        "partition_",
+    ]
+    .iter()
+    .any(|own| name.starts_with(own));
     has_known_prefix || matches!(name, "lock" | "lost+found" | DISK_ERROR_FILE)
 }
 

@@ -407,7 +407,7 @@ impl NodeContext {
             changes,
             self.commits.clone(),
             metadata.group().clone(),
-            defaults,
+            (defaults, metadata.state().watch_retention()),
             self.shared_quota_bytes.clone(),
         );
         Ok((metadata, Arc::new(partitions), own_info))

@@ -24,6 +24,7 @@ const NOW_MS: u64 = 1_795_651_200_000;
 fn message(topic: &str, payload: &Value) -> Message {
     Message {
         attributes: Default::default(),
+        time_ms: None,
         topic: Topic::new(topic).expect("a topic"),
         offset: Offset(0),
         partition: PartitionId(0),

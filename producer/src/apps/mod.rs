@@ -6,7 +6,7 @@
 //!  the task for StatsD ─────┴──lines──► AppCollector ──► pipe ──► parent
 //! ```
 //!
-//! The process `app_collector` handles `--scrape`, `--scrape-config` and `--statsd`, and exists only for them. Containers
+//! The process `app_collector` handles `--scrape`, `--scrape-config`, `--statsd` and the stored targets. Containers
 //! with the label `aklight.scrape` are scraped by the container collector, because only that process knows the
 //! containers. That collector has its own instance of `AppCollector`.
 //!
@@ -20,6 +20,7 @@ mod relabel;
 mod scrape;
 mod series_table;
 mod statsd;
+mod stored_targets;
 mod target;
 
 use std::collections::HashMap;
@@ -30,11 +31,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_client::ClientConfig;
 use aklight_common::clock::SharedClock;
 use aklight_common::series::RecordWriter;
 pub use target::ScrapeArg;
 pub(crate) use target::{SCRAPE_LABEL, ScrapeTarget};
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
@@ -53,6 +55,9 @@ const METADATA_INTERVAL: Duration = Duration::from_secs(3600);
 pub(crate) struct AppsConfig {
     pub producer: String,
     pub targets: Vec<ScrapeTarget>,
+    /// Where the stored targets are requested, and how often they are scraped.
+    pub brokers: ClientConfig,
+    pub interval: Duration,
     /// The UDP address on which StatsD metrics are received, if any.
     pub statsd: Option<SocketAddr>,
 }
@@ -131,8 +136,13 @@ pub(crate) fn run(
         if let Some(address) = config.statsd {
             tokio::spawn(statsd::run(address, config.producer.clone(), apps.sink.clone()));
         }
+        let (targets_tx, mut targets) = watch::channel(Vec::new());
+        tokio::spawn(stored_targets::poll(config.clone(), targets_tx));
         loop {
-            apps.collect(&mut lines).await;
+            tokio::select! {
+                () = apps.collect(&mut lines) => {}
+                Ok(()) = targets.changed() => apps.set_targets(targets.borrow_and_update().clone()),
+            }
             let dropped_before = lines.dropped();
             lines.write(pipe.as_fd(), clock)?;
             let dropped = lines.dropped() - dropped_before;

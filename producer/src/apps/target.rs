@@ -74,8 +74,8 @@ pub(super) fn instance_label(url: &Url, producer: &str) -> String {
 /// The value of `--scrape`: `URL` or `JOB=URL`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScrapeArg {
-    job: String,
-    url: Url,
+    pub(super) job: String,
+    pub(super) url: Url,
 }
 
 impl FromStr for ScrapeArg {

@@ -84,7 +84,10 @@ impl DiskReader {
                 (self.file_systems.read_primary(), now.monotonic_us + FILE_SYSTEMS_INTERVAL_US);
         }
         Ok(Some(match self.primary_usage.0 {
-            Some(usage) => usage.add_to(sample),
+            Some(usage) => usage
+                .add_to(sample)
+                .with("fs_bytes", usage.used)
+                .with("fs_limit_bytes", usage.total),
             None => sample,
         }))
     }

@@ -25,6 +25,7 @@ pub(crate) mod kernel_file;
 pub(crate) mod memory;
 pub(crate) mod network;
 pub(crate) mod self_usage;
+pub(crate) mod system;
 mod zfs;
 
 use std::fs::File;

@@ -37,11 +37,14 @@ fn libraries_are_confined_to_their_modules() {
     assert_confined("axum::", "", &["crates/http/"]);
 }
 
-/// A process that forks must have no threads. These collectors create their runtime after the fork.
+/// A process that forks must have no threads. These collectors create their runtime after the fork, and so
+/// does the child process that exchanges a join token.
 #[test]
 fn the_producer_has_a_runtime_only_in_two_collectors() {
-    for library in ["tokio::", "reqwest::", "bollard::"] {
-        assert_confined(library, "producer/", &["producer/src/docker/", "producer/src/apps/"]);
+    let [docker, apps] = ["producer/src/docker/", "producer/src/apps/"];
+    assert_confined("tokio::", "producer/", &[docker, apps, "producer/src/join.rs"]);
+    for library in ["reqwest::", "bollard::"] {
+        assert_confined(library, "producer/", &[docker, apps]);
     }
 }
 
@@ -88,7 +91,7 @@ fn only_the_authenticator_of_the_broker_creates_principals() {
 /// and checks its permissions.
 #[test]
 fn client_operations_require_a_principal() {
-    let allowed = "authenticate authenticator handle log_in redeem_login_link addresses blocking_executor cluster_name \
+    let allowed = "authenticate authenticator handle log_in redeem_join_token redeem_login_link addresses blocking_executor cluster_name \
                    default_partitions events fault is_removed open_partitions readiness_failures set_partitions_max \
                    shutdown_reason stats status stopping write_own_metrics write_paths";
     let files = production_files();

@@ -396,7 +396,15 @@ impl NotificationSender {
             self.jobs.push(job);
             return Ok(());
         };
-        let job_outcome = self.request(&mut job, permit).await;
+        let job_outcome = match (self.request(&mut job, permit).await, &self.last_error) {
+            // A user waits for the result of a test, and wants to see the cause.
+            (DeliveryOutcome::Pending, Some(reason))
+                if job.notification.alert.is_test() && job.is_unaccepted() =>
+            {
+                DeliveryOutcome::Failed { reason: reason.clone() }
+            }
+            (outcome, _) => outcome,
+        };
         let sid = match &job.stage {
             DeliveryStage::Poll { sid, .. } if job.notification.sid.as_ref() != Some(sid) => {
                 Some(sid.clone())

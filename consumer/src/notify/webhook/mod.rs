@@ -11,10 +11,12 @@ mod services;
 mod template;
 
 use aklight_common::clock::SharedClock;
+use aklight_common::text::with_causes;
+use aklight_protocol::api::FieldError;
 use reqwest::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use reqwest::{RequestBuilder, StatusCode, Url};
 
-use self::services::detect_service;
+use self::services::{SERVICES, detect_service};
 use self::template::{RenderedRequest, TemplateError, WebhookTemplate};
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use super::http::{
@@ -73,13 +75,9 @@ impl WebhookArgs {
         let urls = read_secret("the webhook's URL", &self.webhook_url, &self.webhook_url_file)?;
         let mut webhooks: Vec<WebhookClient> = Vec::new();
         for entry in urls.iter().flat_map(|urls| urls.expose().split_whitespace()) {
-            let (service_name, url) = match entry.split_once("+http") {
-                // A URL may contain `+http` itself. Its beginning must not become a file name, which errors show.
-                Some((name, _)) if !name.contains("://") => {
-                    (Some(name.to_owned()), &entry[name.len() + 1..])
-                }
-                _ => (non_empty(&self.webhook_template), entry),
-            };
+            let (prefix, url) = split_service(entry);
+            let service_name =
+                prefix.map(str::to_owned).or_else(|| non_empty(&self.webhook_template));
             let url = parse_url(url).ok_or(WebhookError::Url)?;
             let service = service_name.unwrap_or_else(|| detect_service(&url).to_owned());
             let template = WebhookTemplate::load(&service, &url)?;
@@ -95,10 +93,47 @@ impl WebhookArgs {
     }
 }
 
+/// Splits `ntfy+https://…` into the service and the URL.
+fn split_service(entry: &str) -> (Option<&str>, &str) {
+    match entry.split_once("+http") {
+        // A URL may contain `+http` itself. Its beginning must not become a file name, which errors show.
+        Some((name, _)) if !name.contains("://") => (Some(name), &entry[name.len() + 1..]),
+        _ => (None, entry),
+    }
+}
+
+/// Returns the client of a stored webhook. Its service must be a built-in one.
+pub(super) fn stored(
+    name: &str,
+    url: &str,
+    service: Option<&str>,
+    policy: &RetryPolicy,
+    clock: &SharedClock,
+) -> Result<WebhookClient, FieldError> {
+    let (prefix, url) = split_service(url);
+    if prefix.zip(service).is_some_and(|(prefix, service)| prefix != service) {
+        return Err(FieldError::new("service", "the URL begins with another service"));
+    }
+    let url = parse_url(url)
+        .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
+    let (service, known) =
+        (service.or(prefix).unwrap_or_else(|| detect_service(&url)), SERVICES.map(|it| it.name));
+    if !known.contains(&service) {
+        return Err(FieldError::new("service", format!("write one of {}", known.join(", "))));
+    }
+    let template =
+        WebhookTemplate::load(service, &url).map_err(|error| FieldError::new("url", error))?;
+    let http = build_client(url.as_str(), policy)
+        .map_err(|error| FieldError::new("url", with_causes(&error)))?;
+    let (name, is_matrix, clock) = (name.to_owned(), service == "matrix", clock.clone());
+    Ok(WebhookClient { http, name, url, template, is_matrix, clock })
+}
+
 #[derive(Clone)]
 pub struct WebhookClient {
     http: reqwest::Client,
-    /// The host in the webhook's URL, followed by a number if several webhooks have the same host.
+    /// The name of a stored channel. Otherwise the host in the webhook's URL, followed by a number if several webhooks
+    /// have the same host.
     name: String,
     url: Url,
     template: WebhookTemplate,
@@ -157,7 +192,7 @@ impl WebhookClient {
             }
             status if status.is_redirection() => DeliveryError::Permanent {
                 reason: format!(
-                    "{reason}, a redirect, which is not followed: set AKLIGHT_WEBHOOK_URL to where it leads"
+                    "{reason}, a redirect, which is not followed: give the channel (or AKLIGHT_WEBHOOK_URL) the URL to which it leads"
                 ),
             },
             _ => DeliveryError::Permanent { reason },

@@ -19,8 +19,8 @@ use aklight_common::clock::SharedClock;
 use reqwest::{Client, Response, StatusCode, Url};
 use serde::Deserialize;
 
-pub use self::settings::{TwilioArgs, mask_number};
-use self::settings::{TwilioSettings, TwilioSettingsError};
+use self::settings::TwilioSettings;
+pub use self::settings::{TwilioArgs, TwilioSettingsError, mask_number};
 use crate::notify::delivery::{DeliveryError, DeliveryReceipt};
 use crate::notify::http::{
     build_client, describe_certificate_error, parse_retry_after, read_json, root_cause,
@@ -62,12 +62,32 @@ pub struct TwilioClient {
     clock: SharedClock,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 struct MessageJson {
     sid: Option<String>,
     status: Option<String>,
     error_code: Option<u32>,
     body: Option<String>,
+    direction: Option<String>,
+    from: Option<String>,
+    /// In the format of RFC 2822.
+    date_created: Option<String>,
+}
+
+/// A message that a recipient has sent to the sender's number.
+#[derive(Debug)]
+pub struct InboundMessage {
+    pub sid: String,
+    /// The recipient, as `whatsapp:+…`.
+    pub from: String,
+    pub body: String,
+    /// When Twilio received it, in Unix milliseconds; 0 if that is not known.
+    pub sent_ms: u64,
+}
+
+impl InboundMessage {
+    /// The number of the newest messages that are listed.
+    pub const LISTED_MAX: usize = 50;
 }
 
 #[derive(Debug, Deserialize)]
@@ -140,6 +160,32 @@ impl TwilioClient {
             message.body.as_ref().is_some_and(|body| body.contains(reference))
         };
         Ok(list.messages.iter().find(has_reference).map(delivery_status))
+    }
+
+    /// Returns the newest messages that the recipients have sent, the newest first. Those of other numbers are left out.
+    /// Source: <https://www.twilio.com/docs/messaging/api/message-resource#read-multiple-message-resources>.
+    pub async fn inbound_messages(&self) -> Result<Vec<InboundMessage>, DeliveryError> {
+        let page_size = InboundMessage::LISTED_MAX.to_string();
+        let url =
+            self.url("Messages.json", &[("To", &self.settings.from), ("PageSize", &page_size)]);
+        let list: ListJson = read_json(self.execute(self.http.get(url)).await?)
+            .await
+            .map_err(unreadable_response)?;
+        let inbound = |message: MessageJson| {
+            message.direction.filter(|it| it == "inbound")?;
+            let from = message.from.filter(|it| self.settings.to.contains(it))?;
+            let sent = message.date_created.and_then(|it| jiff::fmt::rfc2822::parse(&it).ok());
+            let sent_ms = sent
+                .and_then(|it| it.timestamp().as_millisecond().try_into().ok())
+                .unwrap_or_default();
+            Some(InboundMessage {
+                sid: message.sid?,
+                from,
+                body: message.body.unwrap_or_default(),
+                sent_ms,
+            })
+        };
+        Ok(list.messages.into_iter().take(InboundMessage::LISTED_MAX).filter_map(inbound).collect())
     }
 
     /// Requests the status of a message. An error in the outer `Result` means that the request failed. An
@@ -253,7 +299,7 @@ mod tests {
     fn an_accepted_message_may_still_fail() {
         let check = |status: &str, error_code: Option<u32>| {
             let (sid, status) = (Some("SM1".to_owned()), Some(status.to_owned()));
-            delivery_status(&MessageJson { sid, status, error_code, body: None })
+            delivery_status(&MessageJson { sid, status, error_code, ..MessageJson::default() })
         };
         let receipt = |confirmed| DeliveryReceipt { sid: Some("SM1".to_owned()), confirmed };
         assert_eq!(check("queued", None), Ok(receipt(false)));

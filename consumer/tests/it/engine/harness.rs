@@ -78,6 +78,7 @@ impl EngineSetup {
         let notifiers =
             [(Channel::WhatsApp, vec![phone]), (Channel::Email, self.recipients.clone())];
         let notifiers = notifiers.map(|(channel, destinations)| NotifierHandle {
+            name: channel.as_str().to_owned(),
             channel,
             destinations,
             requests: requests_tx.clone(),
@@ -337,6 +338,7 @@ pub fn parse_rules(rules: &str) -> RuleSet {
 pub fn message(topic: &str, payload: &str) -> Message {
     Message {
         attributes: Default::default(),
+        time_ms: None,
         topic: Topic::new(topic).expect("a topic"),
         offset: Offset(0),
         partition: PartitionId(0),

@@ -155,6 +155,7 @@ mod tests {
             key: Bytes::new(),
             payload: Bytes::new(),
             attributes: Default::default(),
+            time_ms: None,
         }
     }
 

@@ -10,7 +10,8 @@ const SYSTEM: &str = "system";
 
 /// The flags with which a client logs in. An empty value counts as absent, because Docker Compose passes variables
 /// that are not set as empty strings.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
 pub struct LoginArgs {
     /// The key for brokers that require one; `aklight keys` makes keys
     #[arg(id = "login_key", long = "key", env = "AKLIGHT_KEY", hide_env_values = true, value_name = "ID.SECRET",
@@ -41,6 +42,26 @@ fn parse_path(text: &str) -> Result<PathBuf, Infallible> {
 }
 
 impl LoginArgs {
+    /// Whether the flags give a key.
+    #[must_use]
+    pub fn has_key(&self) -> bool {
+        self.login().key.is_some()
+    }
+
+    /// Returns these flags, with the key and the certificate authorities of `other` where these give none.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        let allow_plaintext_auth = self.allow_plaintext_auth || other.allow_plaintext_auth;
+        let ca = if self.login().ca_source.is_some() { self.ca.clone() } else { other.ca.clone() };
+        Self { ca, allow_plaintext_auth, ..if self.has_key() { self } else { other } }
+    }
+
+    /// Returns the paths of the files that the flags name.
+    pub fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        let ca = self.ca.iter_mut().filter(|path| *path != Path::new(SYSTEM));
+        self.key_file.iter_mut().chain(ca).filter(|path| !path.as_os_str().is_empty())
+    }
+
     /// Returns the login that the flags describe. No file is read yet.
     #[must_use]
     pub fn login(&self) -> Login {

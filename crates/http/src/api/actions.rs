@@ -6,8 +6,10 @@
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
 use aklight_protocol::api::Severity;
+use aklight_store::StoreHandle;
 use axum::Json;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::{AuthenticatedStore, UnixMillis};
@@ -135,6 +137,14 @@ impl Action {
         let rule = if self.rule == "+" { "every rule" } else { &self.rule };
         format!("{verb}: {rule} for {}", self.r#match)
     }
+}
+
+/// Stores an action that applies to all topics. `fields` is a JSON object.
+pub(crate) async fn write(store: &StoreHandle, mut fields: Value) -> Result<(), Problem> {
+    (fields["ts"], fields["match"], fields["by"]) =
+        ((store.now_us() / 1000).into(), "#".into(), default_user().into());
+    store.write(TOPIC, KEY, fields.to_string().as_bytes()).await?;
+    Ok(())
 }
 
 /// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test notification.

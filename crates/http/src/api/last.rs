@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
-use super::record_json::{RecordList, RecordPage};
+use super::record_json::{PayloadFormat, RecordList, RecordPage};
 use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
 use crate::schemas::Records;
@@ -36,7 +36,7 @@ pub(crate) struct LastQuery {
     from: Option<UnixMillis>,
     /// The maximum number of topics that match the other parameters. Those with the newest records are returned.
     limit: Option<usize>,
-    /// Only records in which a payload field equals a string, as in `state=firing`.
+    /// Only records in which a payload field equals a string, as in `state=firing`, or is another string: `state!=ok`.
     #[param(value_type = Option<String>)]
     r#where: Option<FieldFilter>,
     /// Words separated by spaces. Each must occur in the topic or the payload, ignoring case. With this
@@ -53,6 +53,7 @@ pub(crate) struct LastQuery {
 struct FieldFilter {
     field: String,
     text: String,
+    is_negated: bool,
 }
 
 impl TryFrom<String> for FieldFilter {
@@ -61,14 +62,18 @@ impl TryFrom<String> for FieldFilter {
     fn try_from(condition: String) -> Result<Self, Self::Error> {
         let (field, text) =
             condition.split_once('=').ok_or("where must have the form FIELD=TEXT")?;
-        Ok(Self { field: field.to_owned(), text: text.to_owned() })
+        let (field, is_negated) =
+            field.strip_suffix('!').map_or((field, false), |field| (field, true));
+        Ok(Self { field: field.to_owned(), text: text.to_owned(), is_negated })
     }
 }
 
 impl FieldFilter {
     fn matches(&self, payload: &[u8]) -> bool {
         let payload: Option<Value> = serde_json::from_slice(payload).ok();
-        payload.is_some_and(|payload| payload[&self.field] == self.text.as_str())
+        payload.is_some_and(|payload| {
+            payload[&self.field].as_str().is_some_and(|it| (it == self.text) != self.is_negated)
+        })
     }
 }
 
@@ -117,12 +122,13 @@ pub(crate) async fn handler(
                     && contains_words(record, &words)
                 {
                     matching += 1;
-                    page.add(*index, record);
+                    page.add(*index, None, record);
                 }
             };
             store.read_latest(chunk, &mut add)?;
         }
-        let (mut list, mut records) = (RecordList::default(), page.into_json(matching));
+        let (mut list, mut records) =
+            (RecordList::default(), page.into_json(matching, PayloadFormat::Json));
         list.omitted += matching - records.len();
         records.sort_unstable_by_key(|(index, _)| &latest[*index].topic);
         records.into_iter().for_each(|(_, json)| list.push_json(&json));

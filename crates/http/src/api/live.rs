@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use utoipa::IntoParams;
 
-use super::record_json::RecordList;
+use super::record_json::{PayloadFormat, RecordList};
 use super::{Patterns, ReadContext};
 use crate::assets;
 use crate::limits::STREAMS_MAX;
@@ -58,6 +58,10 @@ pub(crate) struct LiveQuery {
     /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
     #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
+    /// With `text`, each payload is a string with its exact text, even if it is JSON.
+    #[serde(default)]
+    #[param(inline, required = false)]
+    payload: PayloadFormat,
 }
 
 /// Sends records as they are committed, as server-sent events.
@@ -80,7 +84,14 @@ pub(crate) async fn handler(
     let ends = store.ends(&patterns);
     let commits = store.commits();
     let waiter = SseWaiter::new(store, &patterns, &ends, KEEPALIVE_INTERVAL);
-    let session = SseSession { waiter, commits, phase: SessionPhase::Hello, permit, _quota: quota };
+    let session = SseSession {
+        waiter,
+        commits,
+        phase: SessionPhase::Hello,
+        format: query.payload,
+        permit,
+        _quota: quota,
+    };
     let events = stream::unfold(session, |mut session| async {
         let event = session.next().await?;
         session.waiter.reset_idle_timer();
@@ -103,6 +114,7 @@ struct SseSession {
     waiter: SseWaiter,
     commits: watch::Receiver<u64>,
     phase: SessionPhase,
+    format: PayloadFormat,
     permit: ConnectionPermit,
     _quota: ConnectionGuard,
 }
@@ -151,7 +163,9 @@ impl SseSession {
             ));
         }
         let mut records = RecordList::default();
-        let mut add = |_, _, record: &Record<'_>| records.push(record);
+        let mut add = |partition, offset, record: &Record<'_>| {
+            records.push(Some((partition, offset)), record, self.format)
+        };
         let pushed = match store.push(subscriptions, &mut add) {
             Ok(pushed) => pushed,
             // A denial is not reported here. The next wait notices the invalid credential and ends the stream.

@@ -1,6 +1,8 @@
 //! Serves the records over HTTP, as JSON. The web UI uses this interface, and scripts can use it too.
 //!
 //! - `GET /api/last`: the newest record of each topic (`last`)
+//! - `GET /api/overview`: hosts and containers with their status (`overview`)
+//! - `GET /api/server`, `/api/storage`: the addresses and the disk use of this broker (`server`)
 //! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
 //! - `GET /api/series`, `POST /api/series/flush`: the last sample of each series, and a flush on request (`series`)
 //! - `GET /api/records`: records of a time range, the newest first (`records`)
@@ -19,10 +21,13 @@ pub(super) mod custom_metrics;
 pub(super) mod forget;
 pub(super) mod history;
 pub(super) mod last;
+pub(super) mod latest;
 pub(super) mod live;
+pub(super) mod overview;
 mod record_json;
 pub(super) mod records;
 pub(super) mod series;
+pub(super) mod server;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,13 +9,32 @@
 use std::collections::BTreeMap;
 
 use aklight_common::record::{Record, RecordAttributesBuf};
+use aklight_common::{Offset, PartitionId};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
 use serde_json::{Value, json};
+use utoipa::ToSchema;
 
 use super::RESPONSE_BYTES_MAX;
 
 /// The maximum nesting depth of a payload that is written as JSON. Many parsers reject more than about a
 /// hundred levels, and the response adds a few levels around the payload. Payloads are usually flat.
 const DEPTH_MAX: usize = 64;
+
+/// The partition and the offset of a record, if the response shows them. It then also shows the key.
+pub(super) type RecordLocation = Option<(PartitionId, Offset)>;
+
+/// How a response shows payloads.
+#[derive(Debug, Clone, Copy, Default, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum PayloadFormat {
+    /// A JSON payload is a part of the response, and any other is a string.
+    #[default]
+    Json,
+    /// Every payload is a string with its exact text.
+    Text,
+}
 
 /// The records of a response as JSON, separated by commas.
 #[derive(Default)]
@@ -26,8 +45,13 @@ pub(super) struct RecordList {
 }
 
 impl RecordList {
-    pub(super) fn push(&mut self, record: &Record<'_>) {
-        self.add(|bytes| put_record(bytes, record));
+    pub(super) fn push(
+        &mut self,
+        location: RecordLocation,
+        record: &Record<'_>,
+        format: PayloadFormat,
+    ) {
+        self.add(|bytes| put_record(bytes, location, record, format));
     }
 
     /// Adds a record that was already written as JSON.
@@ -77,6 +101,8 @@ pub(super) struct RecordPage<K> {
 /// The parts of a record that a response shows.
 struct OwnedRecord {
     topic: String,
+    location: RecordLocation,
+    key: Vec<u8>,
     time_us: u64,
     payload: Vec<u8>,
     attributes: RecordAttributesBuf,
@@ -84,7 +110,7 @@ struct OwnedRecord {
 
 impl OwnedRecord {
     fn bytes(&self) -> usize {
-        self.topic.len() + self.payload.len() + self.attributes.get().size()
+        self.topic.len() + self.key.len() + self.payload.len() + self.attributes.get().size()
     }
 }
 
@@ -94,12 +120,14 @@ impl<K: Ord> RecordPage<K> {
     }
 
     /// Adds a record, and removes those with the greatest keys if the page is full. Keys must be unique.
-    pub(super) fn add(&mut self, key: K, record: &Record<'_>) {
+    pub(super) fn add(&mut self, key: K, location: RecordLocation, record: &Record<'_>) {
         if self.end.as_ref().is_some_and(|end| key > *end) {
             return;
         }
         let record = OwnedRecord {
             topic: record.topic.to_owned(),
+            location,
+            key: location.map_or_else(Vec::new, |_| record.key.to_vec()),
             time_us: record.time_us,
             payload: record.payload.to_vec(),
             attributes: record.attributes.to_buf(),
@@ -123,14 +151,19 @@ impl<K: Ord> RecordPage<K> {
     /// Returns the first `count` records as JSON, ordered by key. Returns fewer if their JSON does not fit into a
     /// response. The first record is returned even if it is too large, because otherwise a client could not page past
     /// it.
-    pub(super) fn into_json(self, count: usize) -> Vec<(K, Vec<u8>)> {
+    pub(super) fn into_json(self, count: usize, format: PayloadFormat) -> Vec<(K, Vec<u8>)> {
         let (mut encoded, mut bytes) = (Vec::new(), 0);
-        for (key, OwnedRecord { topic, time_us, payload, attributes }) in
+        for (key, OwnedRecord { topic, location, key: record_key, time_us, payload, attributes }) in
             self.records.into_iter().take(count)
         {
             let mut json = Vec::new();
-            let record = Record::new(&topic, b"", &payload);
-            put_record(&mut json, &Record { time_us, attributes: attributes.get(), ..record });
+            let record = Record::new(&topic, &record_key, &payload);
+            put_record(
+                &mut json,
+                location,
+                &Record { time_us, attributes: attributes.get(), ..record },
+                format,
+            );
             // A comma follows each record.
             bytes += json.len() + 1;
             if bytes > RESPONSE_BYTES_MAX && !encoded.is_empty() {
@@ -142,16 +175,32 @@ impl<K: Ord> RecordPage<K> {
     }
 }
 
-fn put_record(out: &mut Vec<u8>, record: &Record<'_>) {
+fn put_record(
+    out: &mut Vec<u8>,
+    location: RecordLocation,
+    record: &Record<'_>,
+    format: PayloadFormat,
+) {
     out.extend_from_slice(b"{\"topic\":");
     put_json(out, &Value::from(record.topic));
     out.extend_from_slice(format!(",\"time\":{},\"payload\":", record.time_us / 1000).as_bytes());
-    if record.attributes.has_null_payload() {
-        out.extend_from_slice(b"null");
-    } else {
-        put_payload(out, record.payload);
-    }
     let text = |value| Value::from(String::from_utf8_lossy(value));
+    match format {
+        _ if record.attributes.has_null_payload() => out.extend_from_slice(b"null"),
+        PayloadFormat::Json => put_payload(out, record.payload),
+        PayloadFormat::Text => put_json(out, &text(record.payload)),
+    }
+    if let Some((partition, offset)) = location {
+        out.extend_from_slice(
+            format!(",\"partition\":{partition},\"offset\":{offset},\"key\":").as_bytes(),
+        );
+        put_json(out, &text(record.key));
+        if std::str::from_utf8(record.payload).is_err() {
+            out.extend_from_slice(
+                format!(",\"payload_base64\":\"{}\"", STANDARD.encode(record.payload)).as_bytes(),
+            );
+        }
+    }
     let headers: Vec<_> =
         record.attributes.headers().map(|(name, value)| json!([name, text(value)])).collect();
     if !headers.is_empty() {
@@ -199,7 +248,7 @@ mod tests {
     fn to_json(payload: &[u8]) -> String {
         let record = Record { time_us: 7_000, ..Record::new("a/\"b", b"", payload) };
         let mut out = Vec::new();
-        put_record(&mut out, &record);
+        put_record(&mut out, None, &record, PayloadFormat::Json);
         String::from_utf8(out).expect("text")
     }
 

@@ -24,8 +24,8 @@ use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 use utoipa::IntoParams;
 
-use super::record_json::{RecordList, RecordPage};
-use super::{Patterns, ReadContext, UnixMillis};
+use super::record_json::{PayloadFormat, RecordList, RecordPage};
+use super::{Patterns, RESPONSE_BYTES_MAX, ReadContext, UnixMillis};
 use crate::problem::Problem;
 use crate::schemas::Records;
 
@@ -63,6 +63,14 @@ pub(crate) struct RecordsQuery {
     /// Only records that are older than this position, which is the value of `next` in another response.
     #[param(value_type = Option<String>)]
     before: Option<RecordPosition>,
+    /// With `offset`, instead of a time range: the partition to read, the oldest record first.
+    partition: Option<u32>,
+    /// The first offset to read. `next` is then the offset at which to continue, or null at the end of the partition.
+    offset: Option<u64>,
+    /// With `text`, each payload is a string with its exact text, even if it is JSON.
+    #[serde(default)]
+    #[param(inline, required = false)]
+    payload: PayloadFormat,
 }
 
 /// The sort key of a record. Records are ordered by time. Many records can have the same time, so ties are
@@ -90,7 +98,7 @@ impl TryFrom<String> for RecordPosition {
     }
 }
 
-/// Returns the records of a time range, the newest first.
+/// Returns the records of a time range, the newest first, or those of a partition from an offset on.
 #[utoipa::path(get, path = "/api/records", params(RecordsQuery),
     responses((status = 200, description = "The records", body = Records)))]
 pub(crate) async fn handler(
@@ -101,7 +109,48 @@ pub(crate) async fn handler(
         return Err(Problem::bad_request(format!("limit must be a number from 1 to {LIMIT_MAX}")));
     }
     let topics = query.r#match.0.clone();
-    context.read(topics, move |store, cancelled| read(store, &query, cancelled)).await
+    let has_times = query.from.is_some() || query.to.is_some() || query.before.is_some();
+    match (query.partition, query.offset) {
+        (None, None) => {
+            context.read(topics, move |store, cancelled| read(store, &query, cancelled)).await
+        }
+        (Some(partition), Some(offset)) if !has_times => {
+            context
+                .read(topics, move |store, _| {
+                    read_from(store, &query, (PartitionId(partition), Offset(offset)))
+                })
+                .await
+        }
+        _ => Err(Problem::bad_request(
+            "give partition and offset together, and without from, to and before",
+        )),
+    }
+}
+
+fn read_from(
+    store: &StoreHandle,
+    query: &RecordsQuery,
+    start: (PartitionId, Offset),
+) -> Result<Vec<u8>, Problem> {
+    let (mut list, mut left, mut bytes) =
+        (RecordList::default(), query.limit.unwrap_or(LIMIT_DEFAULT), 0);
+    let next =
+        store.read_forward(&query.r#match.0, start, READ_BYTES_MAX, &mut |offset, record| {
+            list.push(Some((start.0, offset)), record, query.payload);
+            // JSON takes at most eight bytes for one of a payload, so that no record is omitted.
+            (left, bytes) = (
+                left - 1,
+                bytes + 8 * (record.payload.len() + record.key.len() + record.attributes.size()),
+            );
+            left > 0 && bytes < RESPONSE_BYTES_MAX / 2
+        })?;
+    let next = Some(next).filter(|next| store.partition(start.0).is_some_and(|it| *next < it.end));
+    let mut response = list.into_response_body(store.now_us() / 1000);
+    response.pop();
+    response.extend_from_slice(
+        format!(",\"next\":{}}}", serde_json::json!(next.map(|it| it.to_string()))).as_bytes(),
+    );
+    Ok(response)
 }
 
 fn read(
@@ -127,7 +176,7 @@ fn read(
             let position = RecordPosition { time_us: record.time_us, partition, offset };
             if before.is_none_or(|before| position < before) && !cancelled.is_cancelled() {
                 in_window += 1;
-                page.add(Reverse(position), record);
+                page.add(Reverse(position), Some((PartitionId(partition), Offset(offset))), record);
             }
         };
         is_complete &= reader.read(&(start..end), &mut add)?;
@@ -138,7 +187,7 @@ fn read(
         (end, window_us) = (start, window_us.saturating_mul(WINDOW_GROWTH));
     }
     // The records of an incomplete window are the oldest ones, and `record_count` does not count them.
-    let (mut list, records) = (RecordList::default(), page.into_json(record_count));
+    let (mut list, records) = (RecordList::default(), page.into_json(record_count, query.payload));
     records.iter().for_each(|(_, json)| list.push_json(json));
     list.omitted += record_count - records.len();
     let has_more = !is_complete || record_count == limit || list.omitted > 0;

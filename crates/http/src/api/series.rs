@@ -9,7 +9,7 @@ use axum::response::Response;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::record_json::RecordList;
+use super::record_json::{PayloadFormat, RecordList};
 use super::{AuthenticatedStore, Patterns, ReadContext, UnixMillis};
 use crate::body::DoneResponse;
 use crate::problem::Problem;
@@ -70,10 +70,14 @@ pub(crate) async fn list(
         let (mut list, mut left) = (RecordList::default(), limit.unwrap_or(usize::MAX));
         if left > 0 {
             rows.read(&mut |topic, ms, payload| {
-                list.push(&Record {
-                    time_us: ms.cast_unsigned() * 1000,
-                    ..Record::new(topic, b"", payload)
-                });
+                list.push(
+                    None,
+                    &Record {
+                        time_us: ms.cast_unsigned() * 1000,
+                        ..Record::new(topic, b"", payload)
+                    },
+                    PayloadFormat::Json,
+                );
                 left -= 1;
                 left > 0 && list.omitted == 0
             })?;

@@ -278,7 +278,8 @@ pub(crate) async fn link(
 /// Parses the permissions in a request. They are parsed separately from the JSON, so that the error can name the
 /// invalid one.
 fn parse_grants(permissions: &[String]) -> Result<Vec<PermissionGrant>, Problem> {
-    Ok(permissions.iter().map(|permission| permission.parse()).collect::<Result<_, _>>()?)
+    let grants = permissions.iter().map(|permission| permission.parse()).collect::<Result<_, _>>();
+    grants.map_err(|error| Problem::from(error).with_field("permissions"))
 }
 
 fn with_secret(account: &Account, key: String) -> Json<AccountResponse> {

@@ -4,9 +4,11 @@
 //! - `POST /oauth/token`: programs exchange a key for a token (`oauth`)
 //! - `/auth/me`, `/auth/logout`, `/auth/sessions`: who is logged in (`sessions`)
 //! - `/auth/register`, `/auth/users`, `/auth/keys`, `/auth/links`: administrators manage accounts (`accounts`)
+//! - `POST /auth/join-tokens`: administrators add hosts (`join`)
 //! - `/.well-known/jwks.json`, `/auth/ca.pem`: the cluster's public keys
 
 pub(super) mod accounts;
+pub(super) mod join;
 pub(super) mod login;
 pub(super) mod oauth;
 pub(super) mod sessions;

@@ -144,6 +144,8 @@ pub(super) fn one_or_many<T: DeserializeOwned>(
 }
 
 fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, Problem> {
-    serde_json::from_slice(json)
-        .map_err(|error| Problem::bad_request(format!("the JSON is not valid: {error}")))
+    serde_json::from_slice(json).map_err(|error| {
+        let problem = Problem::bad_request(format!("the JSON is not valid: {error}"));
+        crate::body::with_failed_field::<T>(problem, json)
+    })
 }

@@ -17,4 +17,5 @@ pub(super) mod queue_messages;
 pub(super) mod queues;
 pub(super) mod stream;
 mod times;
+pub(super) mod topic_tree;
 pub(super) mod topics;

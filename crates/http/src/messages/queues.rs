@@ -2,16 +2,18 @@
 //!
 //! A queue is shown in the JSON form of [`QueueView`], which AKLight's own programs read.
 
+use std::collections::BTreeMap;
+
 use aklight_common::queue::{QueueName, QueueSettings, QueueView};
 use aklight_store::StoreError;
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::content::parse_object;
+use super::content::{Encoding, parse_object};
 use crate::AuthenticatedStore;
 use crate::body::DoneResponse;
 use crate::problem::Problem;
@@ -89,6 +91,53 @@ struct RedriveRequest {
 pub(crate) struct RedriveResponse {
     /// The number of messages that have begun to move.
     moved: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct PurgeResponse {
+    /// A human-readable description of the change.
+    done: String,
+    /// The number of messages that were deleted.
+    deleted: u64,
+}
+
+/// The default and the maximum number of messages in a page, and the bytes after which a page ends.
+const PEEK_DEFAULT: usize = 20;
+const PEEK_MAX: usize = 100;
+const PEEK_BYTES_MAX: usize = 2 << 20;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PeekQuery {
+    /// The lowest id to show.
+    from: Option<u64>,
+    /// The maximum number of messages.
+    #[param(minimum = 1, maximum = 100, default = 20)]
+    limit: Option<usize>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct PeekedMessage {
+    id: u64,
+    /// How often this queue has delivered the message.
+    attempts: u32,
+    in_flight: bool,
+    /// When the message was sent, in Unix milliseconds.
+    sent_ms: u64,
+    /// Empty if the message has no group.
+    group: String,
+    data: String,
+    /// Names that begin with `$` are the queue's, such as `$reason` on a dead letter.
+    attributes: BTreeMap<String, String>,
+    encoding: Encoding,
+}
+
+#[derive(Default, Serialize, ToSchema)]
+pub(crate) struct PeekedMessages {
+    messages: Vec<PeekedMessage>,
+    /// The value of `from` for the next page, if there is one.
+    next: Option<u64>,
 }
 
 async fn view_response(queue: &aklight_store::QueueHandle) -> Result<Json<QueueView>, Problem> {
@@ -171,13 +220,56 @@ pub(crate) async fn delete(
 
 /// Deletes all messages of a queue.
 #[utoipa::path(post, path = "/messages/queues/{name}/purge", params(QueuePath),
-    responses((status = 200, description = "Done", body = DoneResponse)))]
+    responses((status = 200, description = "Done", body = PurgeResponse)))]
 pub(crate) async fn purge(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
-) -> Result<Json<DoneResponse>, Problem> {
-    store.queue(name.clone()).purge().await?;
-    Ok(DoneResponse::json(format!("the messages of '{name}' are deleted")))
+) -> Result<Json<PurgeResponse>, Problem> {
+    let deleted = store.queue(name.clone()).purge().await?;
+    Ok(Json(PurgeResponse { done: format!("the messages of '{name}' are deleted"), deleted }))
+}
+
+/// Shows the oldest messages of a queue, without receiving them.
+///
+/// Requires the permission `work NAME` or `read $queue/NAME`.
+#[utoipa::path(get, path = "/messages/queues/{name}/messages", params(QueuePath, PeekQuery),
+    responses((status = 200, description = "The messages, ordered by id", body = PeekedMessages)))]
+pub(crate) async fn peek(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(QueuePath { name }): Path<QueuePath>,
+    Query(PeekQuery { from, limit }): Query<PeekQuery>,
+) -> Result<Json<PeekedMessages>, Problem> {
+    let limit = Some(limit.unwrap_or(PEEK_DEFAULT)).filter(|it| (1..=PEEK_MAX).contains(it));
+    let limit = limit.ok_or_else(|| {
+        Problem::bad_request(format!("limit must be a number from 1 to {PEEK_MAX}"))
+    })?;
+    let (mut page, mut bytes, queue) = (PeekedMessages::default(), 0, store.queue(name));
+    // One more message is read, to learn whether there is a next page.
+    let peek = queue.peek((from.unwrap_or_default(), limit + 1), |receipt, in_flight, record| {
+        if page.messages.len() == limit || bytes > PEEK_BYTES_MAX {
+            page.next.get_or_insert(receipt.id);
+            return;
+        }
+        bytes += record.payload.len() + record.attributes.size();
+        let encoding = Encoding::for_message(record.key, record.payload, record.attributes);
+        let text = |bytes| encoding.encode(bytes).into_owned();
+        page.messages.push(PeekedMessage {
+            id: receipt.id,
+            attempts: receipt.attempt,
+            in_flight,
+            sent_ms: record.time_us / 1000,
+            group: text(record.key),
+            data: text(record.payload),
+            attributes: record
+                .attributes
+                .headers()
+                .map(|(name, value)| (name.to_owned(), text(value)))
+                .collect(),
+            encoding,
+        });
+    });
+    peek.await?;
+    Ok(Json(page))
 }
 
 /// Moves the ready messages of a dead-letter queue, or one message, back to their source, or to another queue.

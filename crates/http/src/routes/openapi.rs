@@ -32,13 +32,15 @@ Errors have the form of RFC 9457, unless a route implements a protocol that has 
 
 /// The headings of `/docs`, in their order. A route is listed under the heading whose list contains the first segment
 /// of the route's path.
-const SECTIONS: [(&str, &[&str]); 6] = [
+const SECTIONS: [(&str, &[&str]); 8] = [
     ("Topics and queues", &["messages"]),
     ("Streams", &["streams"]),
     (
         "Monitoring",
         &["api", "metrics", "v1", "opentelemetry.proto.collector.metrics.v1.MetricsService"],
     ),
+    ("Settings", &["settings"]),
+    ("Jobs and SQL", &["jobs", "sql"]),
     ("Accounts", &["auth", "oauth", ".well-known"]),
     ("Cluster", &["cluster", "fault", "debug", "livez", "readyz"]),
     (OTHER_SECTION, &[]),

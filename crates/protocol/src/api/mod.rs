@@ -6,6 +6,9 @@
 mod account;
 mod cluster;
 mod consumer;
+mod diagnostics;
+mod join_token;
+mod settings;
 mod severity;
 mod stream;
 
@@ -13,6 +16,12 @@ pub use account::{AccountKind, AccountLimits, Session};
 pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 pub use consumer::{
     ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, PositionView, SubscriptionView,
+};
+pub use diagnostics::{DiagnosticsView, Finding, FindingLevel};
+pub use join_token::JoinToken;
+pub use settings::{
+    AppliedSettings, ChannelSetting, ChartSetting, FieldError, RetentionSetting, SettingKind,
+    SettingView, StorageView, TargetSetting,
 };
 pub use severity::Severity;
 pub use stream::{CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamView};

@@ -85,6 +85,16 @@ pub enum Command<'a> {
         /// The consumer's id.
         id: &'a str,
     },
+    /// Returns the stored settings that a consumer or a producer applies.
+    Settings {
+        /// `channels`, `rules`, or `targets/HOST`.
+        scope: &'a str,
+    },
+    /// Exchanges a join token for the key of a host, instead of AUTH.
+    Join {
+        /// The signed part of the token.
+        token: &'a [u8],
+    },
     /// Appends a record.
     Produce {
         /// The topic of the record.
@@ -119,6 +129,8 @@ pub enum Command<'a> {
     /// Makes the broker include the headers when it sends records, and indicate whether a key or
     /// payload is null.
     Headers,
+    /// Makes the broker send a TIME line before each MESSAGE line of a FETCH, with the time at which the record was accepted.
+    Timestamps,
     /// Requests matching records as they arrive.
     Subscribe {
         /// The pattern of the topics.
@@ -284,6 +296,7 @@ impl<'a> Command<'a> {
                 decode_produce_with(Some(sequence_field(sequence)?), fields)
             }
             b"HEADERS" => split_exact(rest, "HEADERS").map(|[]| Self::Headers),
+            b"TIMESTAMPS" => split_exact(rest, "TIMESTAMPS").map(|[]| Self::Timestamps),
             b"ACK" => {
                 let [topic, offset, partition] = split_exact(rest, "ACK|topic|offset|partition")?;
                 Ok(Self::Ack {
@@ -325,6 +338,13 @@ impl<'a> Command<'a> {
             b"AUTH" => decode_auth(rest),
             b"REGISTER_PRODUCER" => decode_register_producer(rest),
             b"REGISTER_CONSUMER" => decode_register_consumer(rest),
+            b"SETTINGS" => {
+                let [scope] = split_exact(rest, "SETTINGS|scope")?;
+                let scope = std::str::from_utf8(scope)
+                    .map_err(|_| ErrorCode::BadCommand.with_message("the scope is not UTF-8"))?;
+                Ok(Self::Settings { scope })
+            }
+            b"JOIN" => split_exact(rest, "JOIN|token").map(|[token]| Self::Join { token }),
             b"FORGET_CONSUMER" => {
                 let [id] = split_exact(rest, "FORGET_CONSUMER|id")?;
                 Ok(Self::ForgetConsumer { id: client_id_field(id)? })
@@ -621,6 +641,8 @@ impl Command<'_> {
                 put_fields(out, &[b"REGISTER_CONSUMER", id.as_bytes(), persistent]);
             }
             Self::ForgetConsumer { id } => put_fields(out, &[b"FORGET_CONSUMER", id.as_bytes()]),
+            Self::Settings { scope } => put_fields(out, &[b"SETTINGS", scope.as_bytes()]),
+            Self::Join { token } => put_fields(out, &[b"JOIN", token]),
             Self::Produce { topic, key, payload } => {
                 put_fields(out, &[b"PRODUCE", topic.as_bytes()]);
                 put_escaped(out, key);
@@ -645,6 +667,7 @@ impl Command<'_> {
                 put_nullable(out, payload, attributes.has_null_payload());
             }
             Self::Headers => out.extend_from_slice(b"HEADERS"),
+            Self::Timestamps => out.extend_from_slice(b"TIMESTAMPS"),
             Self::Subscribe { pattern } => put_fields(out, &[b"SUBSCRIBE", pattern.as_bytes()]),
             Self::Unsubscribe { pattern } => put_fields(out, &[b"UNSUBSCRIBE", pattern.as_bytes()]),
             Self::Fetch { pattern, offset, partition, max, wait_ms } => {

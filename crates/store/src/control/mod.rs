@@ -29,6 +29,7 @@ mod membership;
 mod quorum;
 mod readiness;
 mod reconciler;
+mod reencryption;
 mod streams;
 
 pub use audit::run_audit_writer;

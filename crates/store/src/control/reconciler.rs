@@ -126,6 +126,11 @@ impl Reconciler {
                 self.step(group, &brokers, is_removed).await;
             }
         }
+        if matches!(store.metadata.group().role(), Role::Leader(_))
+            && let Err(error) = super::reencryption::reencrypt_settings(&store).await
+        {
+            tracing::debug!(%error, "the stored settings are not encrypted again yet");
+        }
     }
 
     /// Restarts this broker if a restart can repair its replica of a Raft group's log. A replica needs repair if it is

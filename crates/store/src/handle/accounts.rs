@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use aklight_auth::{
     Account, AccountEdit, AccountKind, AuthError, AuthRequest, Credential, DirectoryChange,
-    NewSession, Principal, RedeemedLoginLink, Session,
+    NewSession, PermissionGrant, Principal, RedeemedLoginLink, Session,
 };
 
 use super::StoreHandle;
@@ -79,6 +79,20 @@ impl Store {
         }
     }
 
+    /// Exchanges a join token for the key of its host, as `id.secret`.
+    ///
+    /// # Errors
+    /// When the token is invalid, has expired or was used, or its use cannot be stored.
+    pub async fn redeem_join_token(
+        self: &Arc<Self>,
+        from: IpAddr,
+        token: &str,
+    ) -> Result<String, StoreError> {
+        self.try_refresh_accounts().await;
+        let (principal, change, key) = self.authenticator.redeem_join_token(from, token)?;
+        self.handle(principal).commit(change, "join, and get a new key").await.map(|()| key)
+    }
+
     /// Waits briefly until this broker has the newest accounts. If no majority of brokers responds, the broker uses the
     /// accounts that it already has, so that users can log in and see what is wrong.
     async fn try_refresh_accounts(&self) {
@@ -114,6 +128,24 @@ impl StoreHandle {
     pub async fn login_link(&self, name: &str, url: &str) -> Result<String, StoreError> {
         self.store.try_refresh_accounts().await;
         Ok(self.principal.login_link_for(name, url)?)
+    }
+
+    /// Returns the token with which `host` gets a key for itself alone. The key is created unless it exists.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::create_account`], and when a key of that name has other permissions.
+    pub async fn join_token(&self, host: &str) -> Result<String, StoreError> {
+        let grant: PermissionGrant = format!("machine {host}").parse()?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        match self.principal.join_token(host, &grant) {
+            Err(AuthError::NotFound(_)) => {
+                let edit =
+                    AccountEdit { grants: Some(vec![grant.clone()]), ..AccountEdit::default() };
+                self.create_account(AccountKind::Key, host, edit).await?;
+                Ok(self.principal.join_token(host, &grant)?)
+            }
+            token => Ok(token?),
+        }
     }
 
     /// Creates an account, and returns it.

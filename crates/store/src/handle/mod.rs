@@ -13,6 +13,7 @@
 //!                                    ├─ streams            partitions, retention and compaction of topics
 //!                                    ├─ topics             created and deleted topics
 //!                                    ├─ accounts           users, keys and sessions
+//!                                    ├─ settings           channels, rules, scrape targets, retention
 //!                                    └─ cluster            the brokers
 //! ```
 //!
@@ -29,6 +30,7 @@ mod offsets;
 mod queues;
 mod read;
 mod series;
+mod settings;
 mod streams;
 mod topics;
 

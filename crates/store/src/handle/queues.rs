@@ -4,6 +4,7 @@
 //! |---|---|
 //! | send | `write $queue/NAME` |
 //! | receive, ack, nack, extend, purge, redrive | `work NAME` |
+//! | peek | `work NAME` or `read $queue/NAME` |
 //! | create | one of the two |
 //! | change the settings, delete | both |
 //! | see settings and counts | one of the two, or `read $queue/NAME`, or `read #` |
@@ -268,12 +269,41 @@ impl QueueHandle {
         self.clear("delete", QueueEvent::Delete {}).await
     }
 
-    /// Removes all messages, including those that workers are processing.
+    /// Removes all messages, including those that workers are processing. Returns their number.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::delete`].
-    pub async fn purge(&self) -> Result<(), StoreError> {
-        self.clear("purge", QueueEvent::Purge {}).await
+    pub async fn purge(&self) -> Result<u64, StoreError> {
+        self.clear("purge", QueueEvent::Purge {}).await?;
+        Ok(self.with_queue(aklight_queue::Queue::purged)?.unwrap_or_default())
+    }
+
+    /// Passes the first `count` unacknowledged messages whose id is at least `from` to `sink`, without receiving them.
+    /// `sink` also gets whether a message is in flight. The attempt of its receipt is the number of deliveries so far.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission, there is no such queue, or the log cannot be read.
+    pub async fn peek(
+        &self,
+        (from, count): (u64, usize),
+        mut sink: impl FnMut(Receipt, bool, &Record<'_>) + Send,
+    ) -> Result<(), StoreError> {
+        self.authorize("peek at", |acl, name| {
+            acl.can_consume_queue(name.as_str()) || acl.can_read(name.topic().as_bytes())
+        })?;
+        self.catch_up().await?;
+        let messages = self.with_queue(|queue| queue.peek(from, count))?;
+        let (slices, in_flight): (Vec<_>, Vec<_>) =
+            messages.ok_or_else(|| self.not_found())?.into_iter().unzip();
+        let reading =
+            queues::read_available(self.partition(), &self.name, &slices, |slice, id, record| {
+                sink(
+                    slice.receipt,
+                    in_flight[slices.partition_point(|it| it.receipt.id < id)],
+                    record,
+                );
+            });
+        reading.await.map(drop)
     }
 
     async fn clear(&self, verb: &str, event: QueueEvent) -> Result<(), StoreError> {

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_auth::Acl;
+use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use tokio::sync::watch;
 
@@ -20,7 +21,7 @@ use crate::read::pattern_watch::PatternWatch;
 use crate::read::scan::{TopicFilter, TopicScan};
 use crate::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
 use crate::read::time_range::{self, TopicSet};
-use crate::read::{RecordSink, barrier};
+use crate::read::{RecordSink, barrier, reader};
 
 impl StoreHandle {
     /// Checks that the principal may read at least one topic that one of the patterns could match. Returns the
@@ -286,6 +287,46 @@ impl StoreHandle {
     ) -> Result<TopicScan<'a>, StoreError> {
         let partition = self.store.partitions.find(partition)?;
         Ok(TopicScan::new(partition, from, filter, &self.store.blocking_executor))
+    }
+
+    /// Passes the matching records of a partition to `sink`, from the offset `from` on and with their timestamps, until
+    /// it returns false or `budget` bytes were read. Returns the offset at which to continue. It may block.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics, there is no such partition, or the offset was deleted.
+    pub fn read_forward(
+        &self,
+        patterns: &[Pattern],
+        (partition, from): (PartitionId, Offset),
+        mut budget: usize,
+        sink: &mut dyn FnMut(Offset, &Record<'_>) -> bool,
+    ) -> Result<Offset, StoreError> {
+        let (patterns, partition) =
+            (self.readable(patterns)?, self.store.partitions.find(partition)?);
+        let (start, end) = (partition.start(), partition.end());
+        if !(start..=end).contains(&from) {
+            let text = format!("partition {} has the offsets {start} to {end}", partition.id);
+            return Err(StoreError::OutOfRange(text));
+        }
+        let mut next = from;
+        while next < end && budget > 0 {
+            let batches = reader::read(&partition, next, end)?;
+            if batches.is_empty() {
+                return Ok(end);
+            }
+            for batch in &batches {
+                for record in reader::records(batch, next) {
+                    let (offset, record) = record?;
+                    let is_match = patterns.iter().any(|pattern| pattern.matches(record.topic));
+                    if offset < end && is_match && !sink(offset, &record) {
+                        return Ok(offset.next());
+                    }
+                }
+                next = next.max(batch.header.end_offset().min(end));
+                budget = budget.saturating_sub(batch.body.len().max(1));
+            }
+        }
+        Ok(next)
     }
 
     /// Prepares to read records by time. Selects the topics that match one of the patterns and had a record since

@@ -124,7 +124,7 @@ impl StoreHandle {
             replicas,
             mqtt_partition_levels: stream.mqtt_partition_levels,
             settings: stream.settings.clone(),
-            effective: stream.policy(&self.store.partitions.stream_defaults).to_settings(),
+            effective: stream.policy(&self.store.partitions.stream_defaults()).to_settings(),
             partitions: stream.partitions().map(partition).collect(),
         }
     }

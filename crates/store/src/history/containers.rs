@@ -15,7 +15,8 @@ use foldhash::HashMap;
 use super::HistoryReader;
 use super::container_metrics::MetricNamingScheme::{Cadvisor, Otel};
 use super::container_metrics::{
-    CONTAINER_METRICS, ContainerInfo, ContainerKey, INFO, ValueSource, container_of, labels,
+    CONTAINER_METRICS, ContainerInfo, ContainerKey, ContainerMetric, INFO, ValueSource,
+    container_of, labels,
 };
 use super::promql::{SeriesView, ViewSource, accepts};
 use crate::error::StoreError;
@@ -75,6 +76,14 @@ fn versions(
     Ok(versions.into())
 }
 
+/// Returns whether a metric is derived from the stored series with `labels`, whose topic ends in `source`.
+fn is_derived_from(metric: &ContainerMetric, source: &str, labels: &Labels) -> bool {
+    let needs_json = matches!(metric.value_source, ValueSource::Computed("health", _));
+    metric.source == source
+        && metric.field() == labels.get(FIELD)
+        && needs_json == (labels.get(KIND) == kind::JSON)
+}
+
 impl HistoryReader {
     /// Returns the descriptions of containers around a range. If one has none there, its others are used.
     fn container_versions(
@@ -111,6 +120,49 @@ impl HistoryReader {
         Ok(found)
     }
 
+    /// Selects the stored series from which `metrics` are derived.
+    fn container_series(
+        &self,
+        metrics: &[&ContainerMetric],
+        topic: LabelMatcher<'_>,
+        range: SelectRange,
+    ) -> Result<Vec<SelectedSeries>, StoreError> {
+        let (is_field, is_sample) = (
+            |field: &str| metrics.iter().any(|it| it.field() == field),
+            |it: &str| !kind::ROLLUPS.contains(&it),
+        );
+        let (field, kind) = (
+            LabelMatcher::satisfies(FIELD, "", &is_field),
+            LabelMatcher::satisfies(KIND, "", &is_sample),
+        );
+        self.select(&[topic, field, kind], range)
+    }
+
+    /// Returns the names of the container metrics that have samples in `times`. Unlike [`Self::container_views`], it does
+    /// not read the descriptions of the containers, or build their labels.
+    pub(super) fn container_metric_names(
+        &self,
+        times: &RangeInclusive<i64>,
+    ) -> Result<Vec<&'static str>, StoreError> {
+        let mut missing: Vec<_> = CONTAINER_METRICS.iter().collect();
+        let is_selected = |topic: &str| parse_topic(topic).is_some();
+        let range = SelectRange { times: times.clone(), is_last_only: true };
+        let mut names = Vec::new();
+        for series in self.container_series(
+            &missing,
+            LabelMatcher::satisfies(TOPIC, "", &is_selected),
+            range,
+        )? {
+            let Some((_, source)) = parse_topic(series.labels.get(TOPIC)) else { continue };
+            names.extend(
+                missing
+                    .extract_if(.., |it| is_derived_from(it, source, &series.labels))
+                    .map(|it| it.name),
+            );
+        }
+        Ok(names)
+    }
+
     /// Adds the series of containers that a request selects.
     pub(super) fn container_views(
         &self,
@@ -138,20 +190,9 @@ impl HistoryReader {
             })
         };
         let topic = LabelMatcher::satisfies(TOPIC, "", &is_selected);
-        let (is_field, is_sample) = (
-            |field: &str| metrics.iter().any(|it| it.field() == field),
-            |it: &str| !kind::ROLLUPS.contains(&it),
-        );
         let range =
             SelectRange { times: request.range.clone(), is_last_only: request.is_last_only };
-        let selected = self.select(
-            &[
-                topic,
-                LabelMatcher::satisfies(FIELD, "", &is_field),
-                LabelMatcher::satisfies(KIND, "", &is_sample),
-            ],
-            range.clone(),
-        )?;
+        let selected = self.container_series(&metrics, topic, range.clone())?;
         let mut intervals = HashMap::default();
         for series in self.select(
             &[topic, LabelMatcher::equals(FIELD, "interval_ms")],
@@ -177,8 +218,7 @@ impl HistoryReader {
         );
 
         for series in &selected {
-            let (topic, holds_json) =
-                (series.labels.get(TOPIC), series.labels.get(KIND) == kind::JSON);
+            let topic = series.labels.get(TOPIC);
             let Some((key, source)) = parse_topic(topic) else { continue };
             let versions = all_versions.get(&key).unwrap_or(&unknown);
             let interval_ms = intervals.get(topic).copied().unwrap_or(if source == INFO {
@@ -201,12 +241,7 @@ impl HistoryReader {
                     .map_or(*from_ms, |last| *last.start());
                 periods.push(start_ms..=end_ms);
             }
-            let metrics = metrics
-                .iter()
-                .filter(|it| it.source == source && it.field() == series.labels.get(FIELD));
-            for metric in metrics.filter(|it| {
-                holds_json == matches!(it.value_source, ValueSource::Computed("health", _))
-            }) {
+            for metric in metrics.iter().filter(|it| is_derived_from(it, source, &series.labels)) {
                 for (labels, periods) in &periods {
                     let labels = metric
                         .label

@@ -309,6 +309,13 @@ impl HistoryReader {
     fn derived_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
         let mut views = Vec::new();
         self.container_views(request, &mut views)?;
+        views.append(&mut self.topic_views(request)?);
+        Ok(views)
+    }
+
+    /// Returns the derived series that are not those of containers.
+    fn topic_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
+        let mut views = Vec::new();
         let labels = |topic: &str| Labels::new([(NAME, CUSTOM_METRIC), ("topic", topic)]);
         let is_possible = |it: &Matcher| it.name == "topic" || it.matches(&labels(""));
         if request.matchers.iter().all(is_possible) {
@@ -452,7 +459,12 @@ impl HistoryReader {
                 texts.insert(text.to_owned());
             }
         };
-        let mut views = self.derived_views(&request)?;
+        let mut views = if name == Some(NAME) && matchers.is_empty() {
+            self.container_metric_names(&request.range)?.into_iter().for_each(&mut add);
+            self.topic_views(&request)?
+        } else {
+            self.derived_views(&request)?
+        };
         if matchers.is_empty() && self.reads_all() {
             for partition in &self.partitions {
                 partition.series().tsdb.label_texts(name, request.range.clone(), &mut |text| {

@@ -18,7 +18,11 @@ use crate::replication::unsupported_format_error;
 /// | 5 | the permission `machine NAME` |
 /// | 6 | streams; the base of a partition; producers' timestamps; `MetadataCommand::SetPatterns` and `SetPositions` |
 /// | 7 | the blocks of the series store in checkpoints and snapshots; the stream `series` |
-pub const FORMAT_VERSION: u32 = 7;
+/// | 8 | `MetadataCommand::Setting` |
+pub const FORMAT_VERSION: u32 = 8;
+
+/// The first format version at which the metadata holds settings.
+pub const FORMAT_SETTINGS: u32 = 8;
 
 /// The first format version with the series store. It is used as soon as every member supports it, because an earlier
 /// release would forget the blocks, which hold the only copy of purged samples.

@@ -12,6 +12,7 @@ mod client_state;
 mod consumer_expiry;
 mod consumer_patterns;
 mod format_version;
+mod settings;
 mod state_machine;
 mod topics;
 
@@ -25,9 +26,11 @@ pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
 pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
 pub use format_version::{
     FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_DELETE_CONSUMER, FORMAT_HEADERS,
-    FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_SERIES, FORMAT_STREAMS, FORMAT_VERSION,
+    FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_SERIES, FORMAT_SETTINGS, FORMAT_STREAMS,
+    FORMAT_VERSION,
 };
 use parking_lot::Mutex;
+pub use settings::{SettingChange, StoredSetting, setting_key};
 pub use state_machine::offline_accounts::{read_accounts, read_streams};
 pub use state_machine::{BrokerInfo, MemberStatus, MetadataCommand, MetadataStateMachine};
 use tokio::sync::{Notify, watch};

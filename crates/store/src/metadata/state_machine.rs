@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use aklight_auth::{AccountDirectory, Authenticator, DirectoryChange};
 use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets};
 use aklight_log::BatchKind;
+use aklight_protocol::api::RetentionSetting;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use super::client_state::{ClientStateChange, ClientStateTable, StateListeners};
 use super::consumer_patterns::{self, ConsumerPatterns};
 use super::format_version::{FORMAT_STREAMS, check_format_version};
+use super::settings::{SettingChange, SettingTable};
 use super::topics::{TopicChange, TopicRegistry};
 use crate::replication::{
     CommittedEntry, GroupId, ReplicatedStateMachine, unsupported_format_error,
@@ -97,6 +99,8 @@ pub enum MetadataCommand {
     Topic(TopicChange),
     /// Changes the saved states of clients.
     States(Vec<ClientStateChange>),
+    /// Changes a stored setting.
+    Setting(SettingChange),
     /// Changes an account or a login session.
     Accounts(DirectoryChange),
     /// Records how far consumers have processed records.
@@ -179,12 +183,15 @@ struct Metadata {
     streams: Option<Arc<StreamTable>>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     patterns: BTreeMap<String, ConsumerPatterns>,
+    #[serde(default, skip_serializing_if = "SettingTable::is_empty")]
+    settings: SettingTable,
 }
 
 /// The metadata that results from the committed commands.
 pub struct MetadataStateMachine {
     /// The newest table of streams that this broker knows. After a restart it can be newer than that in `state`.
     streams: watch::Sender<Arc<StreamTable>>,
+    retention: watch::Sender<RetentionSetting>,
     /// Receives each change to the accounts. It is set by `connect`.
     authenticator: OnceLock<Arc<Authenticator>>,
     state: RwLock<Metadata>,
@@ -194,9 +201,10 @@ pub struct MetadataStateMachine {
 
 impl Default for MetadataStateMachine {
     fn default() -> Self {
-        let (authenticator, state, listeners) = Default::default();
+        let (retention, authenticator, state, listeners) = Default::default();
         Self {
             streams: watch::channel(Arc::new(StreamTable::new(0))).0,
+            retention,
             authenticator,
             state,
             listeners,
@@ -208,6 +216,16 @@ impl MetadataStateMachine {
     /// Returns a receiver that follows the table of streams. Its version never decreases.
     pub fn watch_streams(&self) -> watch::Receiver<Arc<StreamTable>> {
         self.streams.subscribe()
+    }
+
+    /// Returns a receiver that follows the stored retention.
+    pub fn watch_retention(&self) -> watch::Receiver<RetentionSetting> {
+        self.retention.subscribe()
+    }
+
+    /// Calls `f` with the stored settings. `f` must be quick, because it blocks metadata changes.
+    pub fn settings<T>(&self, f: impl FnOnce(&SettingTable) -> T) -> T {
+        f(&self.state.read().settings)
     }
 
     /// Publishes a committed table of streams, unless a newer one is known.
@@ -405,6 +423,7 @@ impl Metadata {
                 changes.retain(|id, _| self.consumers.contains_key(id));
                 consumer_patterns::apply(&mut self.patterns, changes);
             }
+            MetadataCommand::Setting(change) => self.settings.apply(change),
             MetadataCommand::Topic(change) => self.topics.apply(change),
             MetadataCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
             MetadataCommand::Register { consumer, positions, replaces } => {
@@ -483,6 +502,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             check_format_version(format_version)?;
         }
         let changes_accounts = matches!(command, MetadataCommand::Accounts(_));
+        let changes_settings = matches!(command, MetadataCommand::Setting(_));
         let changes_streams =
             matches!(command, MetadataCommand::Stream(_) | MetadataCommand::Create { .. });
         let keys = match &command {
@@ -493,6 +513,9 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         keys.iter().for_each(|key| self.listeners.wake(key));
         if changes_streams {
             self.publish_streams(self.state.read().streams());
+        }
+        if changes_settings {
+            self.retention.send_replace(self.settings(SettingTable::retention));
         }
         if changes_accounts {
             self.update_authenticator();
@@ -521,6 +544,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             *self.state.write() = read_checkpoint(checkpoint)?;
             self.update_authenticator();
             self.publish_streams(self.state.read().streams());
+            self.retention.send_replace(self.settings(SettingTable::retention));
             self.listeners.wake_all();
         }
         Ok(())

@@ -47,7 +47,7 @@ impl NodeContext {
             for partition in partitions.all().iter() {
                 if let Some(stream) = streams.for_partition(partition.id) {
                     partition.log.set_segment_bytes(
-                        stream.policy(&partitions.stream_defaults).segment_bytes,
+                        stream.policy(&partitions.stream_defaults()).segment_bytes,
                     );
                 }
             }
@@ -98,7 +98,7 @@ impl NodeContext {
                     self.start_partition(id, None, bootstrap, partitions.watch_streams()).await?;
                 let Some(partition) = partition else { return Ok(()) };
                 let policy =
-                    streams.for_partition(id).map(|it| it.policy(&partitions.stream_defaults));
+                    streams.for_partition(id).map(|it| it.policy(&partitions.stream_defaults()));
                 if let Some(policy) = policy {
                     partition.log.set_segment_bytes(policy.segment_bytes);
                     partition.set_quota(if policy.is_unlimited() {

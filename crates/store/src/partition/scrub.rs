@@ -170,8 +170,14 @@ mod tests {
             disk_bytes: None,
         };
         let open = vec![Arc::new(partition)];
-        let partitions =
-            Arc::new(Partitions::new(open, streams, commits, metadata, defaults, Arc::default()));
+        let partitions = Arc::new(Partitions::new(
+            open,
+            streams,
+            commits,
+            metadata,
+            (defaults, watch::Sender::default().subscribe()),
+            Arc::default(),
+        ));
         let (events, stats) = (Arc::new(EventLog::new(clock.clone())), Stats::default());
         let scrub = Scrubber { partitions, clock, events: events.clone(), stats: stats.clone() };
         tokio::spawn(scrub.run());

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use aklight_common::partitioner::Partitioner;
 use aklight_common::queue::QueueName;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_protocol::api::RetentionSetting;
 use tokio::sync::watch;
 
 use super::Partition;
@@ -34,7 +35,9 @@ pub struct Partitions {
     pub commits: Arc<watch::Sender<u64>>,
     /// The Raft group that replicates the table of streams.
     pub metadata_group: RaftGroup,
-    pub stream_defaults: StreamDefaults,
+    /// The defaults that this broker's flags give.
+    pub configured_defaults: StreamDefaults,
+    stored_retention: watch::Receiver<RetentionSetting>,
     /// How many more bytes the streams without limits may write, together, beyond the quotas of their partitions.
     pub shared_quota_bytes: Arc<AtomicI64>,
     open: watch::Sender<PartitionList>,
@@ -55,7 +58,10 @@ impl Partitions {
         streams: watch::Receiver<Arc<StreamTable>>,
         commits: Arc<watch::Sender<u64>>,
         metadata_group: RaftGroup,
-        stream_defaults: StreamDefaults,
+        (configured_defaults, stored_retention): (
+            StreamDefaults,
+            watch::Receiver<RetentionSetting>,
+        ),
         shared_quota_bytes: Arc<AtomicI64>,
     ) -> Self {
         let count = streams.borrow().default_stream().partition_count();
@@ -64,12 +70,27 @@ impl Partitions {
             partitioner: Partitioner::new(count),
             commits,
             metadata_group,
-            stream_defaults,
+            configured_defaults,
+            stored_retention,
             shared_quota_bytes,
             open: watch::channel(Arc::new(open)).0,
             streams,
             retained_bytes_max: RETAINED_BYTES_MAX.into(),
         }
+    }
+
+    /// Returns the limits that replace the flags of this broker.
+    pub fn stored_retention(&self) -> RetentionSetting {
+        *self.stored_retention.borrow()
+    }
+
+    /// Returns the defaults of streams that are in force.
+    pub fn stream_defaults(&self) -> StreamDefaults {
+        let (mut defaults, stored) = (self.configured_defaults, self.stored_retention());
+        let retention = &mut defaults.retention;
+        retention.age_us = stored.log_ms.map(|ms| ms.saturating_mul(1000)).or(retention.age_us);
+        retention.bytes = stored.log_bytes.or(retention.bytes);
+        defaults
     }
 
     pub fn streams(&self) -> Arc<StreamTable> {

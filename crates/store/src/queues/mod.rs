@@ -18,5 +18,5 @@ mod request;
 pub use client::send_to_leader;
 pub use dispatcher::dispatch;
 pub use handler::{serve_peer, write};
-pub use read::read;
+pub use read::{read, read_available};
 pub use request::{DeliveredMessage, DeliveredMessages, QueueRequest};

@@ -1,4 +1,4 @@
-//! Reads the records of messages from the leader's log.
+//! Reads the records of messages from the log.
 
 use aklight_common::Offset;
 use aklight_common::queue::QueueName;
@@ -22,8 +22,25 @@ pub async fn read(
     partition: &Partition,
     queue: &QueueName,
     slices: &[MessageSlice],
-    mut sink: impl FnMut(&MessageSlice, u64, &Record<'_>),
+    sink: impl FnMut(&MessageSlice, u64, &Record<'_>),
 ) -> Result<(), StoreError> {
+    let lost = read_available(partition, queue, slices, sink).await?;
+    if !lost.is_empty() {
+        tracing::error!(%queue, ?lost, "messages are removed, because their records are corrupt");
+        let event = QueueEvent::Remove { messages: lost, reason: RemovalReason::Corrupt };
+        // A failed write is ignored, because the next read finds the same corrupt messages and tries again.
+        let _ = partition.queues.submit(queue.clone(), QueueOp::Event(event)).await;
+    }
+    Ok(())
+}
+
+/// Like [`read`], but changes nothing, so any replica may call it. Returns the messages whose records are missing.
+pub async fn read_available(
+    partition: &Partition,
+    queue: &QueueName,
+    slices: &[MessageSlice],
+    mut sink: impl FnMut(&MessageSlice, u64, &Record<'_>),
+) -> Result<Vec<IdRange>, StoreError> {
     let mut cursor = MessageCursor { slices, consumed: 0 };
     let mut lost = Vec::new();
     while let Some((_, id, from)) = cursor.first() {
@@ -57,13 +74,7 @@ pub async fn read(
         }
         tokio::task::consume_budget().await;
     }
-    if !lost.is_empty() {
-        tracing::error!(%queue, ?lost, "messages are removed, because their records are corrupt");
-        let event = QueueEvent::Remove { messages: lost, reason: RemovalReason::Corrupt };
-        // A failed write is ignored, because the next read finds the same corrupt messages and tries again.
-        let _ = partition.queues.submit(queue.clone(), QueueOp::Event(event)).await;
-    }
-    Ok(())
+    Ok(lost)
 }
 
 fn with_original(record: &Record<'_>, sink: impl FnOnce(&Record<'_>)) {

@@ -198,7 +198,7 @@ impl Cleaner {
     ) -> io::Result<Self> {
         let required =
             RequiredRecords::collect(partitions, &partition, end).map_err(io::Error::other)?;
-        let file_bytes_max = partitions.stream_defaults.segment_bytes / 2;
+        let file_bytes_max = partitions.stream_defaults().segment_bytes / 2;
         let mut cleaner =
             Self { partition, plan, required, newest: HashMap::default(), file_bytes_max };
         if let Some(compaction_end) = plan.compaction_end {

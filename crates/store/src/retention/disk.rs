@@ -67,7 +67,7 @@ impl RetentionTask {
     /// Checks the disk every second until `stop` is cancelled.
     pub(super) async fn run_disk_checks(&self, stop: &CancellationToken) {
         let (defaults, default_partitions) =
-            (self.partitions.stream_defaults, &self.partitions.default);
+            (self.partitions.configured_defaults, &self.partitions.default);
         let limit_queues = |bytes_max: u64| {
             let share = bytes_max / default_partitions.len() as u64;
             let bytes = defaults.retention.bytes.unwrap_or(u64::MAX).min(share);
@@ -113,7 +113,7 @@ impl RetentionTask {
             };
             let key = (stream.owner.as_str(), if stream.owner.is_empty() { stream.id } else { 0 });
             let share = shares.entry(key).or_default();
-            if stream.policy(&self.partitions.stream_defaults).is_unlimited() {
+            if stream.policy(&self.partitions.stream_defaults()).is_unlimited() {
                 share.unlimited.push(partition.clone());
                 share.unlimited_bytes += partition.bytes();
             } else {

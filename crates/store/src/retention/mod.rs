@@ -124,7 +124,7 @@ fn plan_round(
     schedules.retain(|id, _| !streams.is_deleted(*id));
     for partition in partitions.all().iter() {
         let Some(stream) = streams.for_partition(partition.id) else { continue };
-        let policy = stream.policy(&partitions.stream_defaults);
+        let policy = stream.policy(&partitions.stream_defaults());
         if stream.name == STATE_STREAM {
             partition.topics.set_over_quota(
                 policy.retention.bytes.is_some_and(|it| partition.base().bytes() > it),

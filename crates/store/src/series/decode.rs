@@ -252,7 +252,11 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
 
     fn field_record(&mut self, topic: &str, payload: &[u8]) {
         let Some(fields) = PayloadFields::parse(payload) else { return };
-        let stored = fields.0.iter().filter(|(name, json)| name != "ts" && *json != "null");
+        // A host's list of processes would take more space than all its other samples.
+        let has_processes = topic.ends_with("/processes") && topic.starts_with("metrics/docker/");
+        let stored = fields.0.iter().filter(|(name, json)| {
+            name != "ts" && *json != "null" && !(has_processes && name == "top")
+        });
         let count = stored.clone().count();
         let stored =
             stored.filter(|(name, _)| (1..=FIELD_BYTES_MAX).contains(&name.len())).take(FIELDS_MAX);

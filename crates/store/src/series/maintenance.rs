@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_protocol::api::RetentionSetting;
 use aklight_tsdb::{BlockMeta, DAY_MS, TsdbError};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -39,6 +40,20 @@ const GRACE_MAX: Duration = Duration::from_hours(48);
 
 /// Blocks may take this percentage of the disk space for records.
 const BLOCKS_PERCENT: u64 = 50;
+
+impl SeriesConfig {
+    /// Returns these settings with the limits of a stored setting.
+    pub(crate) fn with_retention(self, stored: RetentionSetting) -> Self {
+        let retention = stored.series_ms.map(Duration::from_millis).or(self.retention);
+        Self { retention, bytes_max: stored.series_bytes.or(self.bytes_max), ..self }
+    }
+
+    /// Returns the space for blocks on the disk that `stats` describes, in bytes.
+    pub(crate) fn bytes_max_on(&self, stats: &Stats) -> Option<u64> {
+        let disk_bytes = u64::try_from(stats.disk_bytes_max.get()).ok().filter(|bytes| *bytes > 0);
+        self.bytes_max.into_iter().chain(disk_bytes.map(|it| it / 100 * BLOCKS_PERCENT)).min()
+    }
+}
 
 /// What the tasks need.
 pub struct SeriesTasks {
@@ -210,14 +225,8 @@ impl SeriesTasks {
         {
             *days.entry(block.day()).or_default() += block.bytes;
         }
-        let disk_share =
-            u64::try_from(self.stats.disk_bytes_max.get()).ok().filter(|bytes| *bytes > 0);
-        let bytes_max = self
-            .config
-            .bytes_max
-            .into_iter()
-            .chain(disk_share.map(|it| it / 100 * BLOCKS_PERCENT))
-            .min();
+        let config = self.config.with_retention(self.partitions.stored_retention());
+        let bytes_max = config.bytes_max_on(&self.stats);
         let (stats, stores) =
             (&self.stats.series, || partitions.iter().map(|partition| &partition.series().tsdb));
         stats.active.set(stores().map(|tsdb| tsdb.stats().active_series as i64).sum());
@@ -233,17 +242,15 @@ impl SeriesTasks {
 
         let now_ms = (partitions.first()?.now_us() / 1000).cast_signed();
         let retention_ms =
-            self.config.retention.and_then(|retention| i64::try_from(retention.as_millis()).ok());
+            config.retention.and_then(|retention| i64::try_from(retention.as_millis()).ok());
         let expired = retention_ms.map(|ms| (now_ms - ms).div_euclid(DAY_MS) - 1);
-        let grace =
-            self.config.retention.map_or(GRACE_MAX, |it| (it / GRACE_DIVISOR).min(GRACE_MAX));
+        let grace = config.retention.map_or(GRACE_MAX, |it| (it / GRACE_DIVISOR).min(GRACE_MAX));
         let due = overdue
             .take_if(|(day, since)| since.elapsed() >= grace || Some(*day) > expired)
             .map(|(day, _)| day);
         *overdue = overdue.or(expired.map(|day| (day, Instant::now())));
 
-        let day =
-            last_deleted_day(&days, &SeriesConfig { bytes_max, ..self.config }, [expired, due])?;
+        let day = last_deleted_day(&days, &SeriesConfig { bytes_max, ..config }, [expired, due])?;
         if Some(day) > expired {
             let (kept, mib) = (days.range(day + 1..).count(), bytes_max.unwrap_or_default() >> 20);
             let text = format!(

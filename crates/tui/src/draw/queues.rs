@@ -82,7 +82,8 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 }
 
 fn queue_row(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
-    let QueueCounts { sent, ready, delayed, in_flight, moving, done } = view.counts;
+    let QueueCounts { sent, ready, delayed, in_flight, moving, done, dead_lettered } = view.counts;
+    let done = done.saturating_sub(dead_lettered);
     let has_dead_letters = view.name.source_queue().is_some() && ready > 0;
     let style = if has_dead_letters { theme.level(StatusLevel::Warn) } else { Style::new() };
     let mut cells = vec![Span::styled(fit_name(view.name.as_str(), name_width), style)];

@@ -196,8 +196,11 @@ impl BrokerState {
                 Reply::Topic { name: "metrics/a", records: 3 }.encode(out);
                 Reply::End { count: 1, next: None }
             }
-            // The fake broker has no series, so every result is empty.
-            Command::Query { .. } | Command::History { .. } => Reply::End { count: 0, next: None },
+            // The fake broker has no series and no settings, so every result is empty.
+            Command::Query { .. } | Command::History { .. } | Command::Settings { .. } => {
+                Reply::End { count: 0, next: None }
+            }
+            Command::Timestamps => Reply::Ok,
             Command::Time => Reply::Time(SystemClock::new().wall_ms()),
             other => panic!("the fake broker does not know {other:?}"),
         };

@@ -1,0 +1,116 @@
+//! The commands that users send as replies on WhatsApp. They apply to the firing alerts that this channel reports.
+
+use std::time::Duration;
+
+use aklight_app::format::format_duration;
+use aklight_common::{Pattern, Topic};
+
+use super::Engine;
+use crate::alerts::actions::{ALL_RULES, Mute};
+use crate::alerts::{Alert, AlertAction};
+use crate::notify::render::whatsapp_list;
+use crate::rules::Channel;
+
+const USAGE: &str = "Reply with: ack, mute 2h (at most 30d), or status.";
+
+/// How long `mute` lasts without a duration.
+const MUTE_DEFAULT: Duration = Duration::from_hours(1);
+
+/// The longest mute. A longer one is more likely a typing error: `2M` is two months.
+const MUTE_MAX: Duration = Duration::from_hours(30 * 24);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplyCommand {
+    Acknowledge,
+    Mute(Duration),
+    Status,
+}
+
+impl ReplyCommand {
+    /// Parses a reply, whatever its case. Returns `None` if it is not meant as a command, and the usage if it is a wrong
+    /// one. Other texts get no response, because an automatic reply could otherwise start a loop.
+    pub(crate) fn parse(text: &str) -> Option<Result<Self, &'static str>> {
+        let text = text.trim().trim_end_matches(['.', '!']).to_lowercase();
+        let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((&text, ""));
+        let duration = humantime::parse_duration(rest.trim()).ok();
+        Some(match (word, rest, duration) {
+            ("ack", "", _) => Ok(Self::Acknowledge),
+            ("status", "", _) => Ok(Self::Status),
+            ("mute", "", _) => Ok(Self::Mute(MUTE_DEFAULT)),
+            ("mute", _, Some(time)) if (Duration::from_secs(1)..=MUTE_MAX).contains(&time) => {
+                Ok(Self::Mute(time))
+            }
+            ("ack" | "status" | "mute" | "help", ..) => Err(USAGE),
+            _ => return None,
+        })
+    }
+}
+
+impl Engine {
+    /// Executes a reply of the user `by`, and returns the text that confirms it.
+    pub(crate) fn on_reply(&mut self, command: ReplyCommand, by: &str, now_ms: u64) -> String {
+        let mut alerts = self.evaluator.firing_alerts(ALL_RULES, &Pattern::all(), now_ms);
+        alerts.retain(|alert| {
+            self.evaluator.rule_of(alert).is_some_and(|it| it.notifies(Channel::WhatsApp))
+        });
+        if alerts.is_empty() {
+            return "No alert is firing.".to_owned();
+        }
+        let heading = match command {
+            ReplyCommand::Status => "Firing".to_owned(),
+            ReplyCommand::Acknowledge => {
+                for Alert { rule, topic, .. } in &alerts {
+                    if let Ok(topic) = Topic::new(topic) {
+                        self.dispatcher.suppressions.acknowledge(rule, &topic, by);
+                    }
+                }
+                "Acknowledged".to_owned()
+            }
+            ReplyCommand::Mute(duration) => {
+                let ms = u64::try_from(duration.as_millis()).unwrap_or_default();
+                alerts.retain(|Alert { rule, topic, .. }| {
+                    let (rule, by, reason) =
+                        (rule.clone(), by.to_owned(), "reply on WhatsApp".to_owned());
+                    let mute = Pattern::new(topic).map(|pattern| Mute {
+                        rule,
+                        pattern,
+                        by,
+                        until_ms: now_ms + ms,
+                        reason,
+                    });
+                    mute.is_ok_and(|mute| {
+                        self.apply_action(AlertAction::Mute(mute), now_ms).is_some()
+                    })
+                });
+                format!("Muted for {}", format_duration(ms))
+            }
+        };
+        if command != ReplyCommand::Status {
+            self.dispatcher.republish(&self.evaluator, ALL_RULES, &Pattern::all(), now_ms);
+        }
+        whatsapp_list(&heading, alerts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_commands_are_executed() {
+        let mute = |hours| Some(Ok(ReplyCommand::Mute(Duration::from_hours(hours))));
+        for (text, command) in [
+            (" Ack. ", Some(Ok(ReplyCommand::Acknowledge))),
+            ("STATUS", Some(Ok(ReplyCommand::Status))),
+            ("Mute 2H", mute(2)),
+            ("mute", mute(1)),
+            ("mute 2", Some(Err(USAGE))),
+            ("mute 31d", Some(Err(USAGE))),
+            ("ack the disk one", Some(Err(USAGE))),
+            ("join blue-whale", None),
+            ("", None),
+        ] {
+            assert_eq!(ReplyCommand::parse(text), command, "{text}");
+        }
+    }
+}

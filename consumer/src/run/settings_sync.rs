@@ -1,0 +1,381 @@
+//! Applies the channels and the rules that the cluster stores, and reports what is in effect.
+//!
+//! A stored channel or rule replaces the consumer's own one of the same name. Only a consumer that keeps its state
+//! applies them, so that one that is started for a trial notifies nobody.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_client::{Client, ClientConfig, ClientError};
+use aklight_protocol::api::{AppliedSettings, SettingKind, SettingView};
+use aklight_protocol::rule_groups::rule_name;
+use aklight_protocol::wire::ErrorCode;
+use serde_json::json;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use super::replies::{ReplyPoller, ReplyRequest};
+use super::{ConsumerContext, MainLoop};
+use crate::ConsumerArgs;
+use crate::alerts::state::NOTIFICATIONS_MAX;
+use crate::engine::NotifierHandle;
+use crate::notify::Notifier;
+use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy};
+use crate::rules::evaluator::warnings::RuleWarning;
+use crate::rules::{RuleSet, stored};
+use crate::stored_settings::{self, ChannelClient};
+
+/// How often the settings are requested. A user who has saved a channel waits this long to test it.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The interval after a refused login. Brokers limit the rate of failed logins, and the lease needs them more.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The interval if the broker is too old, or the key lacks a permission. Each denial is an entry in the audit log.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The report is stored again after this time, because retention deletes its record.
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The definitions in a report may have this many bytes, which leaves space in one record. Further rules are listed
+/// without theirs.
+const DEFINITIONS_BYTES_MAX: usize = 400 << 10;
+
+/// The channels and the rules of the cluster, with their secrets.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct StoredSettings {
+    channels: Vec<SettingView>,
+    rules: Vec<SettingView>,
+}
+
+impl StoredSettings {
+    /// Returns the copy that the last run has left.
+    pub(super) fn load(args: &ConsumerArgs) -> Self {
+        let [channels, rules] =
+            [SettingKind::Channels, SettingKind::Rules].map(|it| stored_settings::load(args, it));
+        Self { channels, rules }
+    }
+}
+
+/// A channel, and the tasks that end when it is dropped.
+struct RunningChannel {
+    /// 0 for one of the consumer's own.
+    revision: u64,
+    handle: NotifierHandle,
+    _tasks: JoinSet<()>,
+}
+
+/// The consumer's own settings, the stored ones, and the running channels that result from both.
+pub(super) struct EffectiveSettings {
+    pub(super) own_rules: RuleSet,
+    pub(super) stored: StoredSettings,
+    own_channels: Vec<ChannelClient>,
+    channels: Vec<RunningChannel>,
+    /// Why stored settings have no effect, by their kind and name.
+    errors: BTreeMap<(&'static str, String), String>,
+    context: ConsumerContext,
+    policy: RetryPolicy,
+    events: mpsc::Sender<DeliveryEvent>,
+    replies: mpsc::Sender<ReplyRequest>,
+    /// Whether this consumer holds the lease. Only then it polls for replies and stores its report.
+    pub(super) is_active: watch::Sender<bool>,
+    report: watch::Sender<AppliedSettings>,
+}
+
+impl EffectiveSettings {
+    pub(super) fn new(
+        context: ConsumerContext,
+        (own_rules, notifiers): (RuleSet, Vec<Notifier>),
+        policy: RetryPolicy,
+        (events, replies): (mpsc::Sender<DeliveryEvent>, mpsc::Sender<ReplyRequest>),
+    ) -> Self {
+        Self {
+            own_rules,
+            stored: StoredSettings::load(&context.args),
+            own_channels: notifiers
+                .into_iter()
+                .map(|it| ChannelClient::own(&context.args, it))
+                .collect(),
+            channels: Vec::new(),
+            errors: BTreeMap::new(),
+            context,
+            policy,
+            events,
+            replies,
+            is_active: watch::Sender::default(),
+            report: watch::Sender::default(),
+        }
+    }
+
+    /// Starts and stops the tasks of channels, and returns the rules and the channels that are now in effect.
+    pub(super) fn apply(&mut self) -> (RuleSet, Vec<NotifierHandle>) {
+        let (mut errors, mut rules) = (BTreeMap::new(), self.own_rules.clone());
+        for SettingView { name, value, .. } in &self.stored.rules {
+            match stored::parse(name, value) {
+                Ok(rule) => rules.replace(name, rule),
+                Err(error) => drop(
+                    errors.insert((SettingKind::Rules.noun(), name.clone()), error.to_string()),
+                ),
+            }
+        }
+        let mut previous = std::mem::take(&mut self.channels);
+        let mut take_running = |name: &str, revision| {
+            previous.extract_if(.., |it| it.handle.name == name && it.revision == revision).next()
+        };
+        let is_replaced =
+            |own: &&ChannelClient| self.stored.channels.iter().any(|it| it.name == own.name);
+        let mut channels = Vec::new();
+        for own in self.own_channels.iter().filter(|own| !is_replaced(own)) {
+            channels.push(take_running(&own.name, 0).unwrap_or_else(|| self.start(own.clone(), 0)));
+        }
+        for view in &self.stored.channels {
+            let ConsumerContext { args, clock, .. } = &self.context;
+            let start = || {
+                ChannelClient::stored(args, view, &self.policy, clock)
+                    .map(|it| self.start(it, view.revision))
+            };
+            match take_running(&view.name, view.revision).map_or_else(start, Ok) {
+                Ok(channel) => channels.push(channel),
+                Err(error) => {
+                    drop(errors.insert((SettingKind::Channels.noun(), view.name.clone()), error))
+                }
+            }
+        }
+        (self.channels, self.errors) = (channels, errors);
+        self.report.send_replace(self.build_report());
+        (rules, self.channels.iter().map(|channel| channel.handle.clone()).collect())
+    }
+
+    fn start(
+        &self,
+        ChannelClient { name, notifier, ui_url }: ChannelClient,
+        revision: u64,
+    ) -> RunningChannel {
+        let ConsumerContext { args, clock, .. } = &self.context;
+        let ((requests, queue), mut tasks) = (mpsc::channel(NOTIFICATIONS_MAX), JoinSet::new());
+        let handle = NotifierHandle {
+            name,
+            channel: notifier.channel(),
+            destinations: notifier.destinations(),
+            requests,
+        };
+        if let Notifier::Twilio(twilio) = &notifier
+            && args.persistent
+        {
+            let poller = ReplyPoller::new(&self.context, twilio.clone(), self.replies.clone());
+            tasks.spawn(poller.run(self.is_active.subscribe()));
+        }
+        let sender =
+            NotificationSender::new(&args.id, notifier, self.policy.clone(), Arc::clone(clock));
+        tasks.spawn(sender.with_ui_url(ui_url).run(queue, self.events.clone()));
+        RunningChannel { revision, handle, _tasks: tasks }
+    }
+
+    pub(super) fn stop_channels(&mut self) {
+        self.channels.clear();
+    }
+
+    /// Returns an error for each stored setting that has no effect.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = RuleWarning> {
+        self.errors.iter().map(|((noun, name), error)| {
+            RuleWarning::new(&format!("the {noun} {name} has no effect: {error}"), true)
+        })
+    }
+
+    fn build_report(&self) -> AppliedSettings {
+        let own = |name: &str, source: &str, value| SettingView {
+            name: name.to_owned(),
+            source: source.to_owned(),
+            value,
+            ..SettingView::default()
+        };
+        let channels = self.own_channels.iter().map(|ChannelClient { name, notifier, .. }| {
+            let to: Vec<_> =
+                notifier.destinations().iter().filter_map(|it| it.recipient()).collect();
+            own(name, "environment", json!({ "type": notifier.channel(), "to": to.join(", ") }))
+        });
+        let mut definitions = self.own_rules.definitions.clone();
+        for group in &self.own_rules.groups {
+            for rule in
+                group.rules.iter().map(|it| &it.definition).filter(|it| it.alert_id.is_some())
+            {
+                let fields = json!({ "expr": rule.expr, "for": (rule.for_ms > 0).then(|| format!("{}s", rule.for_ms / 1000)) });
+                definitions
+                    .entry(rule_name(&rule.name))
+                    .or_insert_with(|| (group.file.clone(), fields));
+            }
+        }
+        let mut bytes = 0;
+        let rules = definitions.into_iter().map(|(name, (file, fields))| {
+            bytes += fields.to_string().len();
+            own(
+                &name,
+                file.trim_matches(['(', ')']),
+                if bytes <= DEFINITIONS_BYTES_MAX { fields } else { json!({}) },
+            )
+        });
+        let with_stored = |kind: SettingKind, own: Vec<SettingView>, stored: &[SettingView]| {
+            let applied =
+                stored.iter().map(|SettingView { name, source, revision, .. }| SettingView {
+                    name: name.clone(),
+                    source: source.clone(),
+                    revision: *revision,
+                    error: self.errors.get(&(kind.noun(), name.clone())).cloned(),
+                    ..SettingView::default()
+                });
+            (kind.as_str().to_owned(), own.into_iter().chain(applied).collect())
+        };
+        let settings = [
+            with_stored(SettingKind::Channels, channels.collect(), &self.stored.channels),
+            with_stored(SettingKind::Rules, rules.collect(), &self.stored.rules),
+        ];
+        AppliedSettings { settings: settings.into() }
+    }
+
+    /// Returns the task that polls the brokers. It sends the settings when they change, and after its first attempt.
+    pub(super) fn poller(
+        &self,
+        updates: mpsc::Sender<StoredSettings>,
+    ) -> impl Future<Output = ()> + use<> {
+        let poller = SettingsPoller {
+            args: self.context.args.clone(),
+            config: self.context.config.clone(),
+            client: None,
+            is_active: self.is_active.subscribe(),
+            report: self.report.subscribe(),
+            published_at: None,
+            logged_error: String::new(),
+        };
+        poller.run(self.stored.clone(), updates)
+    }
+}
+
+struct SettingsPoller {
+    args: Arc<ConsumerArgs>,
+    config: ClientConfig,
+    client: Option<Client>,
+    is_active: watch::Receiver<bool>,
+    report: watch::Receiver<AppliedSettings>,
+    published_at: Option<Instant>,
+    logged_error: String,
+}
+
+impl SettingsPoller {
+    async fn run(mut self, mut current: StoredSettings, updates: mpsc::Sender<StoredSettings>) {
+        let (mut is_first, mut due) = (true, Instant::now());
+        loop {
+            if Instant::now() >= due {
+                let (settings, interval) = match self.fetch().await {
+                    Ok(settings) => (self.save(settings).await, POLL_INTERVAL),
+                    Err(error) => (current.clone(), self.on_error(&error)),
+                };
+                if std::mem::take(&mut is_first) || settings != current {
+                    current = settings;
+                    // The receiver is closed only together with this task.
+                    let _ = updates.send(current.clone()).await;
+                }
+                due = Instant::now() + interval;
+            }
+            if let Err(error) = self.publish().await {
+                debug!(%error, "cannot store the list of channels and rules");
+                self.client = None;
+            }
+            let mut report = self.report.clone();
+            report.mark_unchanged();
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => {}
+                _ = report.changed() => {}
+            }
+        }
+    }
+
+    async fn fetch(&mut self) -> Result<StoredSettings, ClientError> {
+        let client = match &mut self.client {
+            Some(client) => client,
+            None => self.client.insert(Client::connect(self.config.clone()).await?),
+        };
+        let channels = client.settings(SettingKind::Channels.as_str()).await?;
+        Ok(StoredSettings { channels, rules: client.settings(SettingKind::Rules.as_str()).await? })
+    }
+
+    /// Returns the time until the next attempt.
+    fn on_error(&mut self, error: &ClientError) -> Duration {
+        match error.code() {
+            Some(ErrorCode::BadCommand) => return REFUSED_INTERVAL,
+            Some(ErrorCode::Forbidden) => {
+                self.log_once(format!("the stored channels and rules are not used: {error}"));
+                return REFUSED_INTERVAL;
+            }
+            _ => debug!(%error, "cannot read the stored settings"),
+        }
+        self.client = None;
+        self.config.brokers.rotate_left(1);
+        if matches!(error, ClientError::Login { .. }) { LOGIN_BACKOFF } else { POLL_INTERVAL }
+    }
+
+    fn log_once(&mut self, text: String) {
+        if text != self.logged_error {
+            warn!("{text}");
+            self.logged_error = text;
+        }
+    }
+
+    async fn save(&mut self, settings: StoredSettings) -> StoredSettings {
+        let (args, copy) = (Arc::clone(&self.args), settings.clone());
+        let saved = spawn_blocking(move || {
+            stored_settings::save(&args, SettingKind::Channels, &copy.channels)?;
+            stored_settings::save(&args, SettingKind::Rules, &copy.rules)
+        });
+        if let Ok(Err(error)) = saved.await {
+            self.log_once(format!("cannot save the stored settings, so the watchdog cannot use their channels: {error}"));
+        }
+        settings
+    }
+
+    async fn publish(&mut self) -> Result<(), ClientError> {
+        if !*self.is_active.borrow() || self.report.has_changed().unwrap_or_default() {
+            self.published_at = None;
+        }
+        let is_due = self.published_at.is_none_or(|at| at.elapsed() >= REPUBLISH_INTERVAL);
+        if let Some(client) = self.client.as_mut().filter(|_| is_due && *self.is_active.borrow()) {
+            let (id, payload) =
+                (&self.args.id, json!(*self.report.borrow_and_update()).to_string());
+            match client
+                .produce(&format!("consumers/{id}/settings"), id.as_bytes(), payload.as_bytes())
+                .await
+            {
+                Err(error) if error.code() != Some(ErrorCode::Forbidden) => return Err(error),
+                _ => self.published_at = Some(Instant::now()),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl MainLoop {
+    pub(super) async fn on_stored_settings(&mut self, stored: StoredSettings) {
+        self.has_settings = true;
+        if stored != self.settings.stored {
+            info!(
+                channels = stored.channels.len(),
+                rules = stored.rules.len(),
+                "stored settings applied"
+            );
+            self.settings.stored = stored;
+            self.apply_settings().await;
+        }
+    }
+
+    pub(super) async fn apply_settings(&mut self) {
+        let (mut rules, notifiers) = self.settings.apply();
+        if rules.groups != self.groups {
+            (self.groups, self.group_runner) = (std::mem::take(&mut rules.groups), None);
+        }
+        self.engine.replace_rules(rules);
+        self.engine.replace_notifiers(notifiers);
+        self.resubscribe().await;
+    }
+}

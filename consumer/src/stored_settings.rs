@@ -1,0 +1,100 @@
+//! The consumer's copy of the channels and the rules that the cluster stores.
+//!
+//! The copy is kept in two files beside the state file. Without it, a consumer that starts would drop the alerts of
+//! stored rules, and the watchdog would have no channel while the brokers are down. The files are encrypted with the
+//! consumer's key. Without a key they are only encoded, but every client may then request the settings anyway.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use aklight_app::encryption::{decrypt, encrypt};
+use aklight_common::clock::SharedClock;
+use aklight_protocol::api::{ChannelSetting, SettingKind, SettingView};
+use serde::Deserialize as _;
+
+use crate::ConsumerArgs;
+use crate::alerts::state_file;
+use crate::notify::Notifier;
+use crate::notify::sender::RetryPolicy;
+
+/// The end of the name of the file with the channels. Backups leave it out, because it holds secrets.
+pub const CHANNELS_SUFFIX: &str = ".offsets.channels";
+
+/// Whether the consumer `id` has had a stored channel when it last reached a broker.
+#[must_use]
+pub fn has_stored_channel(offsets_dir: &Path, id: &str) -> bool {
+    path(offsets_dir, id, SettingKind::Channels).exists()
+}
+
+fn path(dir: &Path, id: &str, kind: SettingKind) -> PathBuf {
+    dir.join(format!("{id}.offsets.{}", kind.as_str()))
+}
+
+/// Reads the copy of a kind. It is empty if there is none, or if the consumer now has another key.
+pub(crate) fn load(args: &ConsumerArgs, kind: SettingKind) -> Vec<SettingView> {
+    let read = || {
+        let bytes = state_file::read_companion(&path(&args.offsets_dir, &args.id, kind)).ok()?;
+        let key = args.login.login().key_material();
+        serde_json::from_slice(&decrypt(&key, kind.as_str(), std::str::from_utf8(&bytes).ok()?)?)
+            .ok()
+    };
+    args.persistent.then(read).flatten().unwrap_or_default()
+}
+
+/// Replaces the copy of a kind, unless it is current.
+pub(crate) fn save(
+    args: &ConsumerArgs,
+    kind: SettingKind,
+    settings: &[SettingView],
+) -> io::Result<()> {
+    let path = path(&args.offsets_dir, &args.id, kind);
+    if settings.is_empty() {
+        return state_file::write_companion(&path, None);
+    }
+    if load(args, kind) == settings {
+        return Ok(());
+    }
+    let text =
+        encrypt(&args.login.login().key_material(), kind.as_str(), &serde_json::to_vec(settings)?);
+    state_file::write_companion(&path, Some(text.as_bytes()))
+}
+
+/// The client of a channel, from the consumer's own settings or from a stored one.
+#[derive(Clone)]
+pub(crate) struct ChannelClient {
+    pub(crate) name: String,
+    pub(crate) notifier: Notifier,
+    /// The address of the web UI, for links.
+    pub(crate) ui_url: Option<String>,
+}
+
+impl ChannelClient {
+    /// Names a channel of the consumer's own settings.
+    pub(crate) fn own(args: &ConsumerArgs, notifier: Notifier) -> Self {
+        let name = match &notifier {
+            Notifier::Webhook(webhook) => webhook.name(),
+            other => other.channel().as_str(),
+        };
+        Self { name: name.to_owned(), notifier, ui_url: args.channels.ui_url() }
+    }
+
+    /// Creates the client of a stored channel, or returns why it cannot be used.
+    pub(crate) fn stored(
+        args: &ConsumerArgs,
+        view: &SettingView,
+        policy: &RetryPolicy,
+        clock: &SharedClock,
+    ) -> Result<Self, String> {
+        view.error.clone().map_or(Ok(()), Err)?;
+        // The error of the parser may quote a secret.
+        let setting = ChannelSetting::deserialize(&view.value)
+            .map_err(|_| "this consumer does not know all fields of the channel: upgrade it")?;
+        let notifier = args.channels.resolve_stored(&view.name, &setting, policy, clock);
+        let ui_url = setting.link_url.or_else(|| args.channels.ui_url());
+        Ok(Self {
+            name: view.name.clone(),
+            notifier: notifier.map_err(|it| it.to_string())?,
+            ui_url,
+        })
+    }
+}

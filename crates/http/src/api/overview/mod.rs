@@ -1,0 +1,349 @@
+//! `GET /api/overview`: the hosts and the containers with their status, those with problems first.
+//!
+//! The status of all is derived from a few of their records. The other records are read only for those in the response,
+//! so its cost and its size grow little with the number of containers.
+
+mod status;
+
+use std::collections::BTreeMap;
+
+use aklight_common::Pattern;
+use aklight_common::topic::unescape;
+use aklight_store::StoreHandle;
+use aklight_store::reading::LatestRecord;
+use axum::extract::Query;
+use axum::response::Response;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
+
+use self::status::{MonitoredEntity, StatusLevel};
+use super::ReadContext;
+use super::latest::{JsonRecord, parse_patterns, read_json};
+use crate::problem::Problem;
+
+/// A container is listed for this many milliseconds after its last sample. A host is listed until it is removed.
+const CONTAINER_TTL_MS: u64 = 3_600_000;
+
+/// The default and the maximum for the number of hosts, and for that of containers.
+const LIMIT_DEFAULT: usize = 100;
+const LIMIT_MAX: usize = 1000;
+
+/// The limits on what an entity holds. The records of a producer stay well below them.
+const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+const METRICS_MAX: usize = 200;
+const ALERTS_MAX: usize = 50;
+
+/// The label that names a container's project in Docker Compose.
+const PROJECT: &str = "com.docker.compose.project";
+
+#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum ContainerOrder {
+    Name,
+    Cpu,
+    Memory,
+    Network,
+    Disk,
+    Restarts,
+    Uptime,
+}
+
+impl ContainerOrder {
+    /// Returns the metric and the field of the number to sort by.
+    const fn source(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Name => ("", ""),
+            Self::Cpu => ("cpu", "value"),
+            Self::Memory => ("memory", "bytes"),
+            Self::Network => ("network", "value"),
+            Self::Disk => ("disk", "value"),
+            Self::Restarts => ("restarts", "value"),
+            Self::Uptime => ("info", "started"),
+        }
+    }
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct OverviewQuery {
+    /// Only this host and its containers.
+    host: Option<String>,
+    /// Only containers of this name.
+    container: Option<String>,
+    /// Words that must occur in a container's name, host, image, state or labels; or a pattern of its topics, in which `#`
+    /// may also end a level: `metrics/docker/+/web-#`. Hosts are matched by their names.
+    search: Option<String>,
+    /// The order of the containers: by name, or the highest number or newest start first. The default is by level and
+    /// project.
+    #[param(inline)]
+    sort: Option<ContainerOrder>,
+    /// Reverses `sort`.
+    reverse: Option<bool>,
+    /// The maximum number of hosts.
+    #[param(maximum = 1000, default = 100)]
+    hosts: Option<usize>,
+    /// The maximum number of containers.
+    #[param(maximum = 1000, default = 100)]
+    containers: Option<usize>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct EntityList {
+    items: Vec<MonitoredEntity>,
+    /// The number that match the search, by their level.
+    #[schema(value_type = BTreeMap<String, usize>)]
+    levels: BTreeMap<StatusLevel, usize>,
+    /// The number before the search.
+    total: usize,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Overview {
+    /// The broker's time, in Unix milliseconds.
+    now: u64,
+    hosts: EntityList,
+    containers: EntityList,
+}
+
+/// Returns the hosts and the containers with their status and their newest samples, those with problems first.
+#[utoipa::path(get, path = "/api/overview", params(OverviewQuery),
+    responses((status = 200, description = "The hosts and the containers", body = Overview)))]
+pub(crate) async fn handler(
+    context: ReadContext,
+    Query(query): Query<OverviewQuery>,
+) -> Result<Response, Problem> {
+    if query.hosts.max(query.containers) > Some(LIMIT_MAX) {
+        return Err(Problem::bad_request(format!(
+            "hosts and containers must be at most {LIMIT_MAX}"
+        )));
+    }
+    let host = query.host.as_deref().unwrap_or("+");
+    let patterns =
+        parse_patterns(&[&format!("metrics/docker/{host}/#"), &format!("info/docker/{host}/#")])?;
+    let read = context.read(patterns.clone(), move |store, _| {
+        serde_json::to_vec(&build(store, &patterns, &query)?).map_err(Problem::internal)
+    });
+    read.await
+}
+
+/// Splits a topic into its host, its container and its metric. The container is empty for a host's own topics.
+fn split_topic(topic: &str) -> Option<(&str, &str, &str)> {
+    let (kind, rest) = topic.split_once("/docker/")?;
+    let (host, rest) = rest.split_once('/').unwrap_or((rest, ""));
+    match (kind, rest.split_once('/')) {
+        ("info", None) => Some((host, rest, "info")),
+        ("metrics", None) if !rest.is_empty() => Some((host, "", rest)),
+        ("metrics", Some(("disk", file_system))) if file_system.starts_with("fs/") => {
+            Some((host, "", rest))
+        }
+        ("metrics", Some((container, metric))) if !metric.contains('/') => {
+            Some((host, container, metric))
+        }
+        _ => None,
+    }
+}
+
+type Entities = BTreeMap<(String, String), MonitoredEntity>;
+
+/// Reads records into their entities, if those exist.
+fn load(
+    store: &StoreHandle,
+    latest: &[LatestRecord],
+    entities: &mut Entities,
+) -> Result<(), Problem> {
+    for JsonRecord { topic, time, mut payload } in read_json(store, latest, PAYLOAD_BYTES_MAX)? {
+        if let Some((host, container, metric)) = split_topic(&topic)
+            && let Some(entity) = entities.get_mut(&(host.to_owned(), container.to_owned()))
+            && entity.metrics.len() < METRICS_MAX
+        {
+            payload["time"] = time.into();
+            entity.metrics.insert(metric.to_owned(), payload);
+        }
+    }
+    Ok(())
+}
+
+fn build(
+    store: &StoreHandle,
+    patterns: &[Pattern],
+    query: &OverviewQuery,
+) -> Result<Overview, Problem> {
+    let (now, mut latest) = (store.now_us() / 1000, store.latest(patterns)?);
+    latest.retain(|it| {
+        split_topic(&it.topic).is_some_and(|(_, container, _)| {
+            let is_recent = now.saturating_sub(it.time_us / 1000) < CONTAINER_TTL_MS;
+            container.is_empty()
+                || is_recent && query.container.as_ref().is_none_or(|name| name == container)
+        })
+    });
+    let mut last_seen = foldhash::HashMap::<_, u64>::default();
+    for it in latest.iter().filter(|it| it.topic.starts_with("metrics/")) {
+        if let Some((host, container, _)) = split_topic(&it.topic) {
+            let time = last_seen.entry((host, container)).or_default();
+            *time = (it.time_us / 1000).max(*time);
+        }
+    }
+    let entity = |((host, container), last_seen): ((&str, &str), u64)| {
+        let (host, container) = (host.to_owned(), container.to_owned());
+        (
+            (host.clone(), container.clone()),
+            MonitoredEntity { host, container, last_seen, ..MonitoredEntity::default() },
+        )
+    };
+    let mut entities: Entities = last_seen.into_iter().map(entity).collect();
+    let sorted_metric = query.sort.map(|order| order.source().0);
+    let (first, mut others): (Vec<_>, Vec<_>) = latest.into_iter().partition(|it| {
+        split_topic(&it.topic).is_some_and(|(_, container, metric)| {
+            matches!(metric, "info" | "state")
+                || container.is_empty() && matches!(metric, "cpu" | "cost")
+                || sorted_metric == Some(metric)
+        })
+    });
+    load(store, &first, &mut entities)?;
+    remove_deleted(&mut entities);
+    add_alerts(store, &mut entities)?;
+    entities.values_mut().for_each(|entity| entity.evaluate(now));
+    count_containers(&mut entities);
+
+    let search = query.search.as_deref().unwrap_or_default().trim();
+    let (hosts, containers) =
+        entities.into_values().partition(|entity| entity.container.is_empty());
+    let mut hosts = select(hosts, search, None, query.hosts);
+    let mut containers = select(
+        containers,
+        search,
+        query.sort.zip(Some(query.reverse == Some(true))),
+        query.containers,
+    );
+    let keys: Vec<_> = hosts
+        .items
+        .iter()
+        .chain(&containers.items)
+        .map(|it| (it.host.clone(), it.container.clone()))
+        .collect();
+    let mut selected: Entities =
+        keys.iter().cloned().zip(hosts.items.drain(..).chain(containers.items.drain(..))).collect();
+    others.retain(|it| {
+        split_topic(&it.topic).is_some_and(|(host, container, metric)| {
+            (metric != "processes" || query.host.is_some())
+                && keys.iter().any(|key| key.0 == host && key.1 == container)
+        })
+    });
+    load(store, &others, &mut selected)?;
+    for mut entity in keys.iter().filter_map(|key| selected.remove(key)) {
+        entity.evaluate(now);
+        if entity.container.is_empty() { &mut hosts } else { &mut containers }.items.push(entity);
+    }
+    Ok(Overview { now, hosts, containers })
+}
+
+/// Removes the containers that were deleted, and the hosts that a user has removed and that have not reported since.
+fn remove_deleted(entities: &mut Entities) {
+    let is_deleted = |it: &MonitoredEntity| it.field("info", "value") == 0;
+    let hosts = entities.values().filter(|it| it.container.is_empty() && is_deleted(it));
+    let removed: BTreeMap<_, _> =
+        hosts.map(|it| (it.host.clone(), it.field("info", "time").as_u64())).collect();
+    entities.retain(|_, it| {
+        removed.get(&it.host).is_none_or(|time| Some(it.last_seen) > *time)
+            && (it.container.is_empty() || !is_deleted(it))
+    });
+}
+
+fn add_alerts(store: &StoreHandle, entities: &mut Entities) -> Result<(), Problem> {
+    let patterns = parse_patterns(&["alerts/#"])?;
+    if !patterns.iter().any(|pattern| store.may_read_any(pattern)) {
+        return Ok(());
+    }
+    let alerts = read_json(store, &store.latest(&patterns)?, PAYLOAD_BYTES_MAX)?.into_iter();
+    for alert in alerts.map(|record| record.payload).filter(|alert| alert["state"] == "firing") {
+        // The alert of a PromQL rule names its host and its container in labels. An exporter's instance has a port.
+        let label = |name: &str| alert["labels"][name].as_str().unwrap_or_default();
+        let labelled = (label("instance").split(':').next().unwrap_or_default(), label("name"));
+        let (host, container) = split_topic(alert["topic"].as_str().unwrap_or_default())
+            .map_or(labelled, |it| (it.0, it.1));
+        let keys = [container, ""].map(|container| (host.to_owned(), container.to_owned()));
+        let is_labelled = (host, container) == labelled;
+        let key = keys
+            .into_iter()
+            .take(1 + usize::from(is_labelled))
+            .find(|key| entities.contains_key(key));
+        if let Some(entity) =
+            key.and_then(|key| entities.get_mut(&key)).filter(|it| it.alerts.len() < ALERTS_MAX)
+        {
+            entity.alerts.push(alert);
+        }
+    }
+    Ok(())
+}
+
+fn count_containers(entities: &mut Entities) {
+    // A host precedes its containers, because its key has an empty second part.
+    let mut host: Option<&mut MonitoredEntity> = None;
+    for entity in entities.values_mut() {
+        if entity.container.is_empty() {
+            host = Some(entity);
+        } else if let Some(host) = host.as_mut().filter(|host| host.host == entity.host) {
+            host.running += usize::from(entity.is_running());
+            host.problems += usize::from(entity.level <= StatusLevel::Warning);
+        }
+    }
+}
+
+fn select(
+    mut items: Vec<MonitoredEntity>,
+    search: &str,
+    sort: Option<(ContainerOrder, bool)>,
+    limit: Option<usize>,
+) -> EntityList {
+    let (total, mut levels) = (items.len(), BTreeMap::new());
+    items.retain(|entity| search.is_empty() || matches(entity, search));
+    items.iter().for_each(|entity| *levels.entry(entity.level).or_default() += 1);
+    match sort {
+        None => items.sort_by_cached_key(|it| {
+            let project = it.field("info", PROJECT).as_str().map(str::to_owned);
+            (it.level.min(StatusLevel::Ok), it.problems == 0, project.is_none(), project, it.level)
+        }),
+        Some((ContainerOrder::Name, is_reversed)) => {
+            items.sort_by_cached_key(|it| it.container.to_lowercase());
+            if is_reversed {
+                items.reverse();
+            }
+        }
+        Some((order, is_reversed)) => {
+            // The last samples of a stopped container are not its present use. Containers without a number come last.
+            let ((metric, field), sign) = (order.source(), if is_reversed { 1.0 } else { -1.0 });
+            let number = |it: &MonitoredEntity| {
+                it.field(metric, field).as_f64().filter(|_| it.is_running() || metric == "restarts")
+            };
+            let key =
+                |it: &MonitoredEntity| number(it).map_or(f64::INFINITY, |number| sign * number);
+            items.sort_by(|a, b| key(a).total_cmp(&key(b)));
+        }
+    }
+    items.truncate(limit.unwrap_or(LIMIT_DEFAULT));
+    EntityList { items, levels, total }
+}
+
+fn matches(entity: &MonitoredEntity, search: &str) -> bool {
+    let MonitoredEntity { host, container, state, detail, .. } = entity;
+    if search.contains(['+', '#']) || search.starts_with("metrics/") {
+        let levels =
+            ["metrics", "docker", host, container].into_iter().filter(|level| !level.is_empty());
+        return search.split('/').zip(levels).all(|(pattern, level)| {
+            pattern == "+"
+                || pattern
+                    .strip_suffix('#')
+                    .map_or(pattern == level, |prefix| level.starts_with(prefix))
+        });
+    }
+    let info = entity.metrics.get("info").and_then(Value::as_object).into_iter().flatten();
+    let info =
+        info.filter(|(name, _)| name.contains('.') || matches!(name.as_str(), "image" | "id"));
+    let info: Vec<_> = info.filter_map(|(_, value)| value.as_str()).collect();
+    let names = unescape(&format!("{host} {container}"));
+    let text = format!("{} {state} {detail} {}", String::from_utf8_lossy(&names), info.join(" "))
+        .to_lowercase();
+    search.to_lowercase().split_whitespace().all(|word| text.contains(word))
+}

@@ -1,0 +1,67 @@
+//! `POST /auth/join-tokens`: issues the token with which a new host gets a key for itself alone.
+
+use aklight_auth::{AuthError, JOIN_SECONDS};
+use aklight_protocol::api::{FieldError, JoinToken};
+use aklight_store::StoreError;
+use axum::Json;
+use axum::extract::State;
+use axum::http::uri::Authority;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::body::JsonBody;
+use crate::problem::Problem;
+use crate::{AuthenticatedStore, SharedState};
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NewJoinToken {
+    /// The name of the host.
+    #[schema(example = "web2")]
+    host: String,
+    /// The addresses at which the host reaches the brokers: `host:port`, separated by commas.
+    #[schema(example = "192.168.1.10:7000")]
+    brokers: String,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct JoinTokenResponse {
+    /// The value for `aklight producer --join`. It is a secret until it is used.
+    token: String,
+    /// How long it is valid, in seconds.
+    expires_in: u64,
+}
+
+/// Returns a token with which a host gets its key, once.
+///
+/// The key has the name of the host, and is created unless it exists. Using the token makes an earlier secret of that
+/// key invalid. Deleting the key revokes the token.
+#[utoipa::path(post, path = "/auth/join-tokens", request_body = NewJoinToken,
+    responses((status = 200, description = "The token", body = JoinTokenResponse),
+        (status = 409, description = "Another account has this name, or authentication is off")))]
+pub(crate) async fn create(
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    JsonBody(NewJoinToken { host, brokers }): JsonBody<NewJoinToken>,
+) -> Result<Json<JoinTokenResponse>, Problem> {
+    // The token is pasted into a shell.
+    let is_address = |text: &str| {
+        text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
+            && text
+                .parse()
+                .is_ok_and(|it: Authority| it.port_u16() > Some(0) && !it.host().is_empty())
+    };
+    let (host, brokers) = (host.trim().to_owned(), brokers.replace(' ', ""));
+    if !brokers.split(',').all(is_address) {
+        return Err(FieldError::new("brokers", "write host:port, as in 192.168.1.10:7000").into());
+    }
+    let secret = store.join_token(&host).await.map_err(|error| match error {
+        StoreError::Denied(AuthError::Invalid(_) | AuthError::Conflict(_)) => {
+            Problem::from(error).with_field("host")
+        }
+        error => error.into(),
+    })?;
+    let ca_pem = state.authenticator.secrets().ca_certificates_pem();
+    let token = JoinToken { host, brokers, ca_pem, secret }.to_string();
+    Ok(Json(JoinTokenResponse { token, expires_in: JOIN_SECONDS }))
+}

@@ -1,0 +1,91 @@
+//! Checks the series stores, by the metrics that the brokers store about them, and the permissions for series.
+
+use std::collections::BTreeMap;
+
+use aklight_common::series;
+use aklight_protocol::api::Finding;
+use serde_json::Value;
+
+use super::{elements, text_of};
+
+/// The size of a day is estimated only from this many days on, because the first and the last one are incomplete.
+const DAYS_MIN: f64 = 3.0;
+
+/// An estimate of more days than this is not meaningful.
+const DAYS_MAX: f64 = 1000.0;
+
+/// Checks the metrics of the series stores, each given with its broker and its name.
+pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
+    let mut by_broker = BTreeMap::<_, BTreeMap<_, f64>>::new();
+    for (broker, name, value) in metrics {
+        by_broker
+            .entry(broker.clone())
+            .or_default()
+            .insert(name.replace("aklight_series_", ""), *value);
+    }
+    let finding = |(broker, values): (String, BTreeMap<String, f64>)| {
+        let names =
+            ["active", "history_seconds", "block_bytes", "block_limit_bytes", "corrupt_blocks"];
+        let [active, seconds, bytes, limit, corrupt] =
+            names.map(|name| values.get(name).copied().unwrap_or_default());
+        let days = seconds / 86_400.0;
+        if corrupt > 0.0 {
+            let text = format!(
+                "broker {broker} has {corrupt} corrupt blocks, so queries of their days fail: start the other brokers, or restore a backup"
+            );
+            return Finding::problem("history", text);
+        }
+        let mut text = format!(
+            "broker {broker} has {active} active series, and {:.1} MiB of blocks for {days} days",
+            bytes / f64::from(1 << 20)
+        );
+        if days >= DAYS_MIN && limit > 0.0 {
+            text += &match limit / bytes * (days - 1.0) {
+                days @ ..DAYS_MAX => {
+                    format!("; about {days:.0} days fit (--series-retention-size)")
+                }
+                _ => "; there is space for years (--series-retention-size)".to_owned(),
+            };
+        }
+        Finding::ok("history", text)
+    };
+    by_broker.into_iter().map(finding).collect()
+}
+
+/// Finds the permissions for single metrics. One record holds a whole scrape, so they no longer have an effect.
+pub(super) fn check_permissions(accounts: &Value) -> Vec<Finding> {
+    let narrow = elements(accounts).iter().flat_map(|account| {
+        let is_narrow = |permission: &String| {
+            let levels = permission.split_once(' ').and_then(|(_, pattern)| pattern.strip_prefix(series::PREFIX));
+            levels.is_some_and(|levels| levels.split('/').nth(2).is_some_and(|name| name != "#"))
+        };
+        elements(&account["permissions"]).iter().map(text_of).filter(is_narrow).map(|permission| {
+            let text = format!(
+                "the permission '{permission}' of {} has no effect: permissions for series end at the instance, as in metrics/series/JOB/INSTANCE/#",
+                text_of(&account["name"])
+            );
+            Finding::problem("security", text)
+        })
+    });
+    narrow.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_days_that_fit_follow_from_the_complete_days() {
+        let series = |name: &str, value| ("1".to_owned(), format!("aklight_series_{name}"), value);
+        let result = [
+            series("history_seconds", 950_400.0),
+            series("block_bytes", 10_485_760.0),
+            series("block_limit_bytes", 104_857_600.0),
+        ];
+        let findings = check_stores(&result);
+        assert!(
+            findings[0].text.contains("10.0 MiB of blocks for 11 days; about 100 days fit"),
+            "{findings:?}"
+        );
+    }
+}

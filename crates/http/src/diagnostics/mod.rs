@@ -1,0 +1,127 @@
+//! `GET /api/diagnostics`: checks everything that alerts depend on, for `aklight doctor` and the web UI.
+
+mod findings;
+mod history;
+
+use aklight_auth::AccountKind;
+use aklight_common::labels::NAME;
+use aklight_common::sample::Value as SampleValue;
+use aklight_promql::{Annotations, EvalSteps, Query as PromqlQuery};
+use aklight_protocol::api::{DiagnosticsView, Finding};
+use aklight_store::{AlertingCheck, ReadinessFailure, StoreHandle};
+use axum::Json;
+use axum::extract::{Query, State};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use utoipa::IntoParams;
+
+use self::findings::{Diagnostics, examine, is_consumer_starting};
+use crate::api::latest::latest_json;
+use crate::problem::Problem;
+use crate::{AuthenticatedStore, SharedState};
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct DiagnosticsQuery {
+    /// The client's time in Unix milliseconds, to be compared with the broker's.
+    client_ms: Option<u64>,
+    /// The client's version, to be compared with the broker's.
+    client_version: Option<String>,
+}
+
+/// Returns the findings of `aklight doctor`.
+///
+/// Whether writes are accepted is checked only for this broker.
+#[utoipa::path(get, path = "/api/diagnostics", params(DiagnosticsQuery),
+    responses((status = 200, description = "The findings", body = DiagnosticsView)))]
+pub(crate) async fn handler(
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    Query(query): Query<DiagnosticsQuery>,
+) -> Result<Json<DiagnosticsView>, Problem> {
+    let now = store.now_us() / 1000;
+    let last = async |patterns: &[&str]| {
+        latest_json(&store, patterns).await.map(|records| json!({ "now": now, "records": records }))
+    };
+    let diagnostics = Diagnostics {
+        cluster: store.cluster(),
+        is_insecure: state.config.is_insecure,
+        requested_ms: query.client_ms,
+        usage: last(&["metrics/docker/+/cost"]).await?,
+        host_infos: last(&["info/docker/+"]).await?,
+        disks: last(&["metrics/docker/+/disk", "metrics/docker/+/disk/fs/+"]).await?,
+        consumers: last(&["consumers/+"]).await?,
+        deliveries: last(&["deliveries/+/+"]).await?,
+    };
+    let failures = state.store()?.readiness_failures(AlertingCheck::Skip).await;
+    let mut findings = check_writes(
+        diagnostics.cluster.reported_by,
+        &failures,
+        state.authenticator.allows_anonymous(),
+    );
+    findings.extend(examine(
+        &diagnostics,
+        query.client_version.as_deref().unwrap_or(&diagnostics.cluster.version),
+    ));
+    // A request that fails gives no finding, because the account may lack the permission for it.
+    findings.extend(history::check_stores(&series_metrics(&store).await.unwrap_or_default()));
+    if store.principal().acl()?.has_any(aklight_auth::Permission::Admin) {
+        for kind in [AccountKind::Key, AccountKind::User] {
+            let accounts = store.accounts(kind).await.unwrap_or_default();
+            let accounts =
+                accounts.iter().map(|it| json!({ "name": it.name, "permissions": it.grants }));
+            findings.extend(history::check_permissions(&accounts.collect()));
+        }
+    }
+    let is_consumer_starting = is_consumer_starting(&diagnostics.consumers);
+    Ok(Json(DiagnosticsView { is_consumer_starting, findings }))
+}
+
+/// Returns a finding for each kind of reason why this broker accepts no writes. As in `/readyz`, the details are shown
+/// only if authentication is off, because they name files.
+fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -> Vec<Finding> {
+    let finding = |similar: &[ReadinessFailure]| {
+        let ReadinessFailure { summary, detail } = &similar[0];
+        let detail = if has_details { format!(" ({detail})") } else { String::new() };
+        let more = if similar.len() > 1 {
+            format!(", and {} more of this kind", similar.len() - 1)
+        } else {
+            String::new()
+        };
+        Finding::problem(
+            "writes",
+            format!("broker {broker}: {summary}{detail}{more}; see the broker's log"),
+        )
+    };
+    failures.chunk_by(|one, next| one.summary == next.summary).map(finding).collect()
+}
+
+/// Returns the metrics that the brokers store about their series stores: the broker, the name and the value of each.
+async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)>, Problem> {
+    let read = store.query("http", |reader| {
+        let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
+        let query = PromqlQuery::parse(r#"{job="aklight",__name__=~"aklight_series_.+"}"#)?;
+        let series = query.range_query(steps, reader, &mut Annotations::default())?;
+        let metrics = series.iter().filter_map(|series| {
+            let Some(Some(SampleValue::Float(value))) = series.values.first() else { return None };
+            Some((
+                series.labels.get("instance").to_owned(),
+                series.labels.get(NAME).to_owned(),
+                *value,
+            ))
+        });
+        Ok(metrics.collect())
+    });
+    read.await
+}
+
+/// Returns the elements of a JSON array. Any other value has none.
+fn elements(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns a JSON string. The text is empty for any other value.
+fn text_of(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}

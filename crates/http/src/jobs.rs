@@ -1,0 +1,292 @@
+//! `/jobs` and `/sql`: shows, stops and retries jobs, and runs queries, on a jobs server.
+//!
+//! The broker runs nothing itself. It writes the commands and reads the results that `aklight_protocol::jobs` describes,
+//! with the permissions of the client.
+
+use aklight_common::record::Record;
+use aklight_common::{Offset, PartitionId};
+use aklight_protocol::jobs::{
+    COMMANDS, Computation, Job, JobAction, JobCommand, JobDeadLetter, JobState, JobStatus,
+    JobsServerLease, KEY, OutputTarget, RowFormat, RunCommit, SERVER, STATUS, check_name,
+    unretried,
+};
+use aklight_store::StoreHandle;
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::Path;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use utoipa::ToSchema;
+
+use crate::AuthenticatedStore;
+use crate::api::ReadContext;
+use crate::api::latest::{latest_json, parse_patterns};
+use crate::body::{DoneResponse, read_secret_json};
+use crate::problem::Problem;
+
+/// How much of a partition's log one request reads, in bytes.
+const READ_BYTES_MAX: usize = 64 << 20;
+
+/// The number of chunks of a result that a response holds. A chunk has 256 KiB.
+const CHUNKS_MAX: usize = 16;
+
+const DEAD_LETTERS_MAX: usize = 200;
+
+fn conflict(text: impl ToString) -> Problem {
+    Problem::new(StatusCode::CONFLICT, text)
+}
+
+async fn submit(
+    store: &StoreHandle,
+    action: JobAction,
+    job: Job,
+) -> Result<(PartitionId, Offset), Problem> {
+    let (ts, lease) = (store.now_us() / 1000, latest_json(store, &[SERVER]).await?.pop());
+    if !lease
+        .and_then(|it| JobsServerLease::deserialize(it.payload).ok())
+        .is_some_and(|it| it.is_live(ts))
+    {
+        return Err(conflict("no jobs server is running: start one with `aklight-jobs server`"));
+    }
+    let payload = serde_json::to_vec(&JobCommand { ts, action, job }).map_err(Problem::internal)?;
+    store
+        .write_all(&[Record::new(COMMANDS, KEY, &payload)])
+        .await?
+        .pop()
+        .ok_or_else(|| Problem::internal("the command has no offset"))
+}
+
+async fn find_job(store: &StoreHandle, name: &str) -> Result<JobStatus, Problem> {
+    check_name(name).map_err(Problem::bad_request)?;
+    let record = latest_json(store, &[&format!("{STATUS}/{name}")]).await?.pop();
+    let status = record.and_then(|it| JobStatus::deserialize(it.payload).ok());
+    status.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, format!("there is no job {name}")))
+}
+
+/// Returns the payload at a position, if its record has this topic. It blocks.
+fn read_at(
+    store: &StoreHandle,
+    topic: &str,
+    (partition, offset): (u32, u64),
+) -> Result<Vec<u8>, Problem> {
+    let mut payload = None;
+    store.read_forward(
+        &parse_patterns(&[topic])?,
+        (PartitionId(partition), Offset(offset)),
+        1,
+        &mut |found, record| {
+            payload = (found.0 == offset).then(|| record.payload.to_vec());
+            false
+        },
+    )?;
+    payload.ok_or_else(|| {
+        Problem::new(StatusCode::NOT_FOUND, format!("there is no such record of {topic}"))
+    })
+}
+
+fn read_staged(store: &StoreHandle, job: &Job, chunks: &[(u32, u64)]) -> Result<String, Problem> {
+    let chunks = chunks
+        .iter()
+        .take(CHUNKS_MAX)
+        .map(|position| read_at(store, &job.staged_topic(), *position));
+    Ok(String::from_utf8_lossy(&chunks.collect::<Result<Vec<_>, _>>()?.concat()).into_owned())
+}
+
+/// Returns the error of a job, with its details if the client may read them.
+fn error_of(store: &StoreHandle, status: &JobStatus) -> Option<String> {
+    let staged = read_staged(store, &status.job, &status.staged_error).ok();
+    staged.filter(|text| !text.is_empty()).or_else(|| status.error.clone())
+}
+
+#[derive(Serialize, ToSchema)]
+struct JobFailures {
+    /// Why the job has failed, or why its run is being repeated.
+    error: Option<String>,
+    /// At most 200 of the inputs that have failed and were not retried. Each has `command`, `record` and `error`.
+    #[schema(value_type = Vec<Object>)]
+    dead_letters: Vec<JobDeadLetter>,
+}
+
+/// Returns the error and the dead letters of a job. Only its owner and administrators may read them.
+#[utoipa::path(get, path = "/jobs/{name}/failures", params(("name" = String, Path, example = "word-count")),
+    responses((status = 200, description = "The failures", body = JobFailures)))]
+pub(crate) async fn failures(
+    AuthenticatedStore(store): AuthenticatedStore,
+    context: ReadContext,
+    Path(name): Path<String>,
+) -> Result<Response, Problem> {
+    let status = find_job(&store, &name).await?;
+    let patterns = parse_patterns(&[&status.job.commit_topic()])?;
+    let read = context.read(patterns.clone(), move |store, _| {
+        let mut commits = Vec::<RunCommit>::new();
+        store.time_range_reader(&patterns, 0, READ_BYTES_MAX)?.read(
+            &(0..u64::MAX),
+            &mut |_, _, record| {
+                commits.extend(serde_json::from_slice(record.payload).ok());
+            },
+        )?;
+        let dead_letters =
+            unretried(commits).into_iter().flat_map(|it| it.dead).take(DEAD_LETTERS_MAX).collect();
+        serde_json::to_vec(&JobFailures { error: error_of(store, &status), dead_letters })
+            .map_err(Problem::internal)
+    });
+    read.await
+}
+
+/// Stops a job.
+#[utoipa::path(post, path = "/jobs/{name}/stop", params(("name" = String, Path, example = "word-count")),
+    responses((status = 200, description = "The server has been asked to", body = DoneResponse),
+        (status = 409, description = "The job or the jobs server is not running")))]
+pub(crate) async fn stop(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(name): Path<String>,
+) -> Result<Json<DoneResponse>, Problem> {
+    let status = find_job(&store, &name).await?;
+    if status.state != JobState::Running {
+        return Err(conflict(format!("the job {name} is not running")));
+    }
+    submit(&store, JobAction::Stop, status.job).await?;
+    store.audit(&format!("stop the job {name}"));
+    Ok(DoneResponse::json(format!("the job {name} is being stopped")))
+}
+
+/// Continues a job that has failed or was stopped, and repeats its runs that have dead letters.
+#[utoipa::path(post, path = "/jobs/{name}/retry", params(("name" = String, Path, example = "word-count")),
+    responses((status = 200, description = "The server has been asked to", body = DoneResponse),
+        (status = 409, description = "There is nothing to retry, or no jobs server is running")))]
+pub(crate) async fn retry(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(name): Path<String>,
+) -> Result<Json<DoneResponse>, Problem> {
+    let status = find_job(&store, &name).await?;
+    status.check_retry().map_err(|reason| conflict(format!("the job {name} {reason}")))?;
+    submit(&store, JobAction::Retry, status.job).await?;
+    store.audit(&format!("retry the job {name}"));
+    Ok(DoneResponse::json(format!("the job {name} is being retried")))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewSqlQuery {
+    /// The statements, separated by semicolons. The result is that of the last one.
+    #[schema(example = "show tables")]
+    sql: String,
+}
+
+#[derive(Default, Serialize, ToSchema)]
+pub(crate) struct SqlQueryStatus {
+    /// Names the query in the other requests.
+    id: String,
+    /// `running`, `done`, `failed` or `stopped`.
+    state: &'static str,
+    error: Option<String>,
+    /// The result as CSV with a header, once the query is done.
+    csv: Option<String>,
+    /// Whether `csv` ends after 4 MiB, in the middle of the result.
+    is_truncated: bool,
+}
+
+/// Starts a SQL query on the jobs server.
+#[utoipa::path(post, path = "/sql", request_body = NewSqlQuery,
+    responses((status = 200, description = "The query is submitted", body = SqlQueryStatus),
+        (status = 409, description = "No jobs server is running")))]
+pub(crate) async fn start_query(
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<SqlQueryStatus>, Problem> {
+    let NewSqlQuery { sql } = read_secret_json(&headers, &body, "the field sql")?;
+    let job = Job {
+        id: Job::new_id(None),
+        name: None,
+        work: Computation::Sql { sql, from: None, last: None, verify: false },
+        into: OutputTarget::Client,
+        format: RowFormat::Csv,
+        every_ms: None,
+        ends: store
+            .partitions_with_live_leaders()
+            .await
+            .into_iter()
+            .map(|it| (it.id, it.end))
+            .collect(),
+        dir: "/".into(),
+        owner: store.principal().account_name().map(str::to_owned),
+    };
+    let (partition, offset) = submit(&store, JobAction::Run, job).await?;
+    Ok(Json(SqlQueryStatus {
+        id: format!("{partition}-{offset}"),
+        state: JobState::Running.as_str(),
+        ..SqlQueryStatus::default()
+    }))
+}
+
+/// Returns a query and the position of its command, which is its id. It blocks.
+fn find_query(store: &StoreHandle, id: &str) -> Result<(Job, (u32, u64)), Problem> {
+    let missing = || Problem::new(StatusCode::NOT_FOUND, "there is no such query");
+    let position = id
+        .split_once('-')
+        .and_then(|(partition, offset)| partition.parse().ok().zip(offset.parse().ok()));
+    let position = position.ok_or_else(missing)?;
+    let command = serde_json::from_slice::<JobCommand>(&read_at(store, COMMANDS, position)?).ok();
+    Ok((command.map(|it| it.job).filter(|job| job.name.is_none()).ok_or_else(missing)?, position))
+}
+
+/// Returns the state of a query, and its result once it is done.
+#[utoipa::path(get, path = "/sql/{id}", params(("id" = String, Path, example = "0-17")),
+    responses((status = 200, description = "The query", body = SqlQueryStatus),
+        (status = 409, description = "The query is too old")))]
+pub(crate) async fn query_status(
+    context: ReadContext,
+    Path(id): Path<String>,
+) -> Result<Response, Problem> {
+    let read = context.read(parse_patterns(&["jobs/#", "$jobs/#"])?, move |store, _| {
+        let ((job, (partition, offset)), mut last) = (find_query(store, &id)?, None);
+        let (partition, mut end) = (PartitionId(partition), Offset(offset));
+        store.partition(partition).inspect(|it| end = it.end);
+        let next = store.read_forward(
+            &parse_patterns(&[STATUS])?,
+            (partition, Offset(offset)),
+            READ_BYTES_MAX,
+            &mut |_, record| {
+                let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
+                last = status.filter(|it| it.job.id == job.id && it.state != JobState::Running);
+                last.is_none()
+            },
+        )?;
+        let mut response =
+            SqlQueryStatus { id, state: JobState::Running.as_str(), ..SqlQueryStatus::default() };
+        match last {
+            Some(status) => {
+                (response.state, response.error) =
+                    (status.state.as_str(), error_of(store, &status));
+                response.csv = (status.state == JobState::Done)
+                    .then(|| read_staged(store, &job, &status.output))
+                    .transpose()?;
+                response.is_truncated = status.output.len() > CHUNKS_MAX;
+            }
+            None if next < end => {
+                return Err(conflict(
+                    "too many records have followed this query: run it with `aklight sql`",
+                ));
+            }
+            None => {}
+        }
+        Ok(json!(response).to_string().into_bytes())
+    });
+    read.await
+}
+
+/// Stops a query.
+#[utoipa::path(delete, path = "/sql/{id}", params(("id" = String, Path, example = "0-17")),
+    responses((status = 200, description = "The server has been asked to", body = DoneResponse),
+        (status = 409, description = "No jobs server is running")))]
+pub(crate) async fn stop_query(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(id): Path<String>,
+) -> Result<Json<DoneResponse>, Problem> {
+    let (job, _) = aklight_store::run_blocking(|| find_query(&store, &id))?;
+    submit(&store, JobAction::Stop, job).await?;
+    Ok(DoneResponse::json("the query is being stopped"))
+}

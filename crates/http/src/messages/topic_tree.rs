@@ -1,0 +1,83 @@
+//! `GET /messages/tree`: one level of the tree of topics.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::Query;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::topics::parse_pattern;
+use crate::AuthenticatedStore;
+use crate::problem::Problem;
+
+/// The maximum number of nodes in a response. A search finds the others.
+const NODES_MAX: usize = 500;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct TreeQuery {
+    /// The node whose children are listed, such as `shop/orders`. The default is the root.
+    parent: Option<String>,
+    /// Words that must occur in a topic, ignoring case. The matching topics of all levels are then listed.
+    search: Option<String>,
+}
+
+#[derive(Default, Serialize, ToSchema)]
+struct TopicNode {
+    /// The full name.
+    name: String,
+    /// Whether a topic has exactly this name.
+    is_topic: bool,
+    /// The number of topics below it.
+    descendants: u64,
+    /// The number of records of the topic and its descendants.
+    records: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct TopicNodes {
+    nodes: Vec<TopicNode>,
+    /// The number of further nodes.
+    omitted: usize,
+}
+
+/// Lists the children of a node in the tree of the topics that the account may read.
+#[utoipa::path(get, path = "/messages/tree", params(TreeQuery),
+    responses((status = 200, description = "The nodes, ordered by name", body = TopicNodes)))]
+pub(crate) async fn handler(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Query(TreeQuery { parent, search }): Query<TreeQuery>,
+) -> Result<Json<TopicNodes>, Problem> {
+    let prefix = parent.filter(|it| !it.is_empty()).map(|parent| parent + "/").unwrap_or_default();
+    if prefix.contains('+') {
+        return Err(Problem::bad_request("parent must have no wildcard"));
+    }
+    let topics = store.listed_topics(&parse_pattern(&format!("{prefix}#"))?).await?;
+    let group = move || {
+        let (search, mut nodes) =
+            (search.unwrap_or_default().to_lowercase(), BTreeMap::<&str, TopicNode>::new());
+        for (topic, records) in &topics {
+            let Some(rest) = topic.strip_prefix(&prefix) else { continue };
+            let name = match rest.find('/') {
+                Some(end) if search.is_empty() => &topic[..prefix.len() + end],
+                _ if search.split_whitespace().all(|word| topic.to_lowercase().contains(word)) => {
+                    topic
+                }
+                _ => continue,
+            };
+            let node = nodes.entry(name).or_default();
+            node.is_topic |= name == topic;
+            node.descendants += u64::from(name != topic);
+            node.records += records;
+        }
+        let omitted = nodes.len().saturating_sub(NODES_MAX);
+        let nodes = nodes
+            .into_iter()
+            .take(NODES_MAX)
+            .map(|(name, node)| TopicNode { name: name.to_owned(), ..node });
+        TopicNodes { nodes: nodes.collect(), omitted }
+    };
+    tokio::task::spawn_blocking(group).await.map(Json).map_err(|_| Problem::shutting_down())
+}

@@ -1,0 +1,122 @@
+//! `POST /api/alerts/test`: has the consumers send a test notification through one channel, and waits for the results.
+//!
+//! The broker sends nothing itself, so the test takes the same way as an alert.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use aklight_common::record::Record;
+use aklight_protocol::api::SettingKind;
+use aklight_store::StoreHandle;
+use aklight_store::reading::{ReadScope, SubscriptionSet};
+use axum::Json;
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use utoipa::ToSchema;
+
+use crate::AuthenticatedStore;
+use crate::api::actions;
+use crate::api::latest::parse_patterns;
+use crate::body::JsonBody;
+use crate::problem::Problem;
+
+/// How long a consumer may take to apply a channel that was just saved, and then to get a response from its service.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ChannelTest {
+    /// The name of the channel.
+    channel: String,
+}
+
+/// The delivery of a test notification to one recipient.
+#[derive(Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+struct TestDelivery {
+    id: String,
+    to: String,
+    /// `sent`, `delivered`, `failed`; or `queued` if the service has not responded in time.
+    status: String,
+    /// Why it has failed.
+    reason: Option<String>,
+    /// The name of the channel, which only a test notification has.
+    #[serde(skip_serializing)]
+    tested: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct ChannelTestResponse {
+    /// Whether every recipient's service has accepted the notification.
+    is_success: bool,
+    deliveries: Vec<TestDelivery>,
+}
+
+/// Returns the number of consumers that use the current revision of a channel, as soon as there is one.
+async fn wait_until_applied(store: &StoreHandle, name: &str) -> Result<usize, Problem> {
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    loop {
+        let channel = super::all_of_kind(store, SettingKind::Channels)
+            .await?
+            .into_iter()
+            .find(|it| it.name == name);
+        let channel = channel.ok_or_else(|| {
+            Problem::new(StatusCode::NOT_FOUND, format!("there is no channel {name}"))
+        })?;
+        if !channel.applied_by.is_empty() {
+            return Ok(channel.applied_by.len());
+        }
+        if channel.error.is_some() || Instant::now() >= deadline {
+            let reason = channel.error.unwrap_or_else(|| {
+                "check that a consumer of this release runs, with the role consumer".to_owned()
+            });
+            return Err(Problem::new(
+                StatusCode::CONFLICT,
+                format!("no consumer uses the channel {name}: {reason}"),
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Sends a test notification through a channel, and returns the result for each recipient.
+#[utoipa::path(post, path = "/api/alerts/test", request_body = ChannelTest,
+    responses((status = 200, description = "The results, which may be failures", body = ChannelTestResponse),
+        (status = 404, description = "There is no such channel"),
+        (status = 409, description = "No running consumer uses the channel")))]
+pub(crate) async fn handler(
+    AuthenticatedStore(store): AuthenticatedStore,
+    JsonBody(ChannelTest { channel }): JsonBody<ChannelTest>,
+) -> Result<Json<ChannelTestResponse>, Problem> {
+    let consumers = wait_until_applied(&store, &channel).await?;
+    let (patterns, mut subscriptions) =
+        (parse_patterns(&["deliveries/#"])?, SubscriptionSet::default());
+    store.read_barrier(ReadScope::Patterns(&patterns)).await;
+    store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns));
+    actions::write(&store, json!({ "action": "test", "rule": "+", "channel": channel })).await?;
+    let (deadline, mut deliveries) =
+        (Instant::now() + DELIVERY_TIMEOUT, BTreeMap::<String, TestDelivery>::new());
+    let is_accepted = |it: &TestDelivery| matches!(it.status.as_str(), "sent" | "delivered");
+    while Instant::now() < deadline
+        && (deliveries.len() < consumers
+            || !deliveries.values().all(|it| is_accepted(it) || it.reason.is_some()))
+    {
+        sleep(POLL_INTERVAL).await;
+        let mut add = |_, _, record: &Record<'_>| {
+            let delivery: TestDelivery = serde_json::from_slice(record.payload).unwrap_or_default();
+            if delivery.tested.as_ref() == Some(&channel) || deliveries.contains_key(&delivery.id) {
+                deliveries.insert(delivery.id.clone(), delivery);
+            }
+        };
+        while store.push(&mut subscriptions, &mut add)?.has_more && Instant::now() < deadline {
+            tokio::task::yield_now().await;
+        }
+    }
+    let is_success = !deliveries.is_empty() && deliveries.values().all(is_accepted);
+    Ok(Json(ChannelTestResponse { is_success, deliveries: deliveries.into_values().collect() }))
+}

@@ -1,0 +1,262 @@
+//! `/settings`: notification channels, alert rules, scrape targets, pinned charts and retention.
+//!
+//! The store replicates, audits and encrypts them. Consumers and producers request theirs every few seconds.
+
+pub(super) mod channel_test;
+pub(super) mod preview;
+mod validate;
+
+use std::collections::BTreeMap;
+
+use aklight_common::Pattern;
+use aklight_protocol::api::{
+    AppliedSettings, ChannelSetting, ChartSetting, FieldError, RetentionSetting, SettingKind,
+    SettingView, TargetSetting,
+};
+use aklight_store::StoreHandle;
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::api::actions;
+use crate::api::latest::latest_json;
+use crate::body::{DoneResponse, read_secret_json};
+use crate::problem::Problem;
+use crate::{AuthenticatedStore, SharedState};
+
+/// The `source` of a rule that was added with the action `add_rule`.
+const ACTION_SOURCE: &str = "action";
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct KindPath {
+    #[param(inline)]
+    kind: SettingKind,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct SettingPath {
+    #[param(inline)]
+    kind: SettingKind,
+    /// The name of the setting.
+    #[param(example = "phone")]
+    name: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ChangeQuery {
+    /// The change is made only if the setting has this revision. 0 means that it must not be stored yet.
+    revision: Option<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Settings {
+    settings: Vec<SettingView>,
+}
+
+/// The fields of a setting. A rule has the keys of a rules file except `name`, as `aklight rules defaults` explains them.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "only describes the body, which `validate` reads")]
+enum SettingFields {
+    Channel(ChannelSetting),
+    Target(TargetSetting),
+    Chart(ChartSetting),
+    Retention(RetentionSetting),
+    #[schema(value_type = Object)]
+    Rule(Value),
+}
+
+/// Returns what each active consumer reports about its channels or rules, with the consumer's id.
+async fn reported(
+    store: &StoreHandle,
+    kind: SettingKind,
+) -> Result<Vec<(String, SettingView)>, Problem> {
+    let is_readable = Pattern::new("consumers/#").is_ok_and(|it| store.may_read_any(&it));
+    if !matches!(kind, SettingKind::Channels | SettingKind::Rules) || !is_readable {
+        return Ok(Vec::new());
+    }
+    let (records, now_ms) = (
+        latest_json(store, &["consumers/+", "consumers/+/settings"]).await?,
+        store.now_us() / 1000,
+    );
+    let mut views = Vec::new();
+    for status in records.iter().filter(|it| it.is_active_consumer(now_ms)) {
+        let (id, topic) = (status.level(1), format!("{}/settings", status.topic));
+        let report = records
+            .iter()
+            .find(|it| it.topic == topic)
+            .and_then(|it| AppliedSettings::deserialize(&it.payload).ok());
+        let listed =
+            report.and_then(|mut it| it.settings.remove(kind.as_str())).unwrap_or_default();
+        let added = status.payload["added"]
+            .as_array()
+            .filter(|_| kind == SettingKind::Rules)
+            .into_iter()
+            .flatten();
+        let added = added.map(|rule| SettingView {
+            name: rule["rule"].as_str().unwrap_or_default().to_owned(),
+            source: ACTION_SOURCE.to_owned(),
+            value: ["match", "fire", "for", "severity"]
+                .into_iter()
+                .filter_map(|key| Some((key, rule.get(key)?.clone())))
+                .collect(),
+            ..SettingView::default()
+        });
+        views.extend(listed.into_iter().chain(added).map(|view| (id.to_owned(), view)));
+    }
+    Ok(views)
+}
+
+/// Returns the stored settings of a kind, and those that consumers have from elsewhere, ordered by name.
+async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<SettingView>, Problem> {
+    let mut views: BTreeMap<_, _> =
+        store.settings(kind).await?.into_iter().map(|it| (it.name.clone(), it)).collect();
+    for (consumer, reported) in reported(store, kind).await? {
+        match (views.get_mut(&reported.name), reported.source.as_str()) {
+            (Some(view), SettingView::STORED) if view.revision == reported.revision => {
+                match reported.error {
+                    Some(error) => view.error = Some(format!("{consumer}: {error}")),
+                    None => view.applied_by.push(consumer),
+                }
+            }
+            (_, SettingView::STORED) => {}
+            (Some(view), source) if source == view.source => view.applied_by.push(consumer),
+            (Some(view), source) if source != ACTION_SOURCE => {
+                view.replaces = Some(reported.source)
+            }
+            _ => drop(views.insert(
+                reported.name.clone(),
+                SettingView { applied_by: vec![consumer], ..reported },
+            )),
+        }
+    }
+    Ok(views.into_values().collect())
+}
+
+/// Lists the settings of a kind, without their secrets.
+///
+/// Channels and rules include those that running consumers have from their own files and variables. Listing channels
+/// needs the permission `admin #`, and the other kinds `read #`.
+#[utoipa::path(get, path = "/settings/{kind}", params(KindPath),
+    responses((status = 200, description = "The settings, ordered by name", body = Settings)))]
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(KindPath { kind }): Path<KindPath>,
+) -> Result<Json<Settings>, Problem> {
+    Ok(Json(Settings { settings: all_of_kind(&store, kind).await? }))
+}
+
+/// Returns the revision that a change replaces.
+fn check_revision(
+    kind: SettingKind,
+    name: &str,
+    old: Option<&SettingView>,
+    expected: Option<u64>,
+) -> Result<u64, Problem> {
+    let (noun, revision) = (kind.noun(), old.map_or(0, |it| it.revision));
+    match expected.filter(|it| *it != revision) {
+        None => Ok(revision),
+        Some(0) => Err(Problem::new(
+            StatusCode::CONFLICT,
+            format!("the {noun} {name} exists: choose another name"),
+        )
+        .with_field("name")),
+        Some(_) => Err(Problem::new(
+            StatusCode::CONFLICT,
+            format!("the {noun} {name} was changed meanwhile: load it again"),
+        )),
+    }
+}
+
+/// Removes a rule that the action `add_rule` has added, because it would replace a stored one. Returns whether there was one.
+async fn remove_added_rule(
+    store: &StoreHandle,
+    kind: SettingKind,
+    name: &str,
+) -> Result<bool, Problem> {
+    let is_added = reported(store, kind)
+        .await?
+        .iter()
+        .any(|(_, it)| it.name == name && it.source == ACTION_SOURCE);
+    if is_added {
+        actions::write(store, json!({ "action": "remove_rule", "rule": name })).await?;
+    }
+    Ok(is_added)
+}
+
+/// Creates or replaces a setting. It takes effect within seconds, without a restart.
+///
+/// A channel or a rule replaces one of the same name that a consumer has from elsewhere; `{"enabled": false}` turns a rule
+/// off. Rules and charts need the permissions `read #` and `write actions/alerts`, and the other kinds `admin #`.
+#[utoipa::path(put, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery), request_body = SettingFields,
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The revision differs, a limit is reached, or a broker runs an older release")))]
+pub(crate) async fn put(
+    (State(state), AuthenticatedStore(store)): (State<SharedState>, AuthenticatedStore),
+    Path(SettingPath { kind, name }): Path<SettingPath>,
+    Query(ChangeQuery { revision }): Query<ChangeQuery>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<DoneResponse>, Problem> {
+    let old = store.setting_to_change(kind, &name).await?;
+    let mut fields: Map<String, Value> =
+        read_secret_json(&headers, &body, "the fields of the setting")?;
+    let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
+    validate::complete(kind, &mut fields, old.as_ref());
+    let (checked_name, checked) = (name.clone(), Value::from(fields.clone()));
+    let check = tokio::task::spawn_blocking(move || {
+        validate::check(kind, &checked_name, &checked, &state.clock)
+    });
+    check.await.map_err(|_| Problem::shutting_down())??;
+    if kind == SettingKind::Targets {
+        let host = fields.get("host").and_then(Value::as_str).unwrap_or_default();
+        let hosts = latest_json(&store, &["metrics/docker/+/cpu"]).await?;
+        if !hosts.iter().any(|record| record.level(2) == host) {
+            return Err(FieldError::new(
+                "host",
+                "no host of this name has reported: `aklight hosts list` shows the names",
+            )
+            .into());
+        }
+        validate::check_target_is_unique(&name, &fields, &store.settings(kind).await?)?;
+    }
+    store.change_setting((kind, &name), replaces, Some(fields)).await?;
+    remove_added_rule(&store, kind, &name).await?;
+    Ok(DoneResponse::json(format!("the {} {name} is saved", kind.noun())))
+}
+
+/// Deletes a stored setting. A built-in rule or a flag that it has replaced applies again.
+#[utoipa::path(delete, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery),
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The revision differs")))]
+pub(crate) async fn delete(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(SettingPath { kind, name }): Path<SettingPath>,
+    Query(ChangeQuery { revision }): Query<ChangeQuery>,
+) -> Result<Json<DoneResponse>, Problem> {
+    let old = store.setting_to_change(kind, &name).await?;
+    if old.is_some() {
+        store
+            .change_setting(
+                (kind, &name),
+                check_revision(kind, &name, old.as_ref(), revision)?,
+                None,
+            )
+            .await?;
+    }
+    if !remove_added_rule(&store, kind, &name).await? && old.is_none() {
+        return Err(Problem::new(
+            StatusCode::NOT_FOUND,
+            format!("there is no stored {} {name}", kind.noun()),
+        ));
+    }
+    Ok(DoneResponse::json(format!("the {} {name} is deleted", kind.noun())))
+}

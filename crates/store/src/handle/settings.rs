@@ -1,0 +1,265 @@
+//! Reads and changes the stored settings. The caller checks their fields.
+//!
+//! | kind | to list, a principal needs | to change | to read with the secrets |
+//! |---|---|---|---|
+//! | channels | `admin #` | `admin #` | `read $SYS/settings/channels`, which the role `consumer` has |
+//! | rules | `read #` | `read #` and `write actions/alerts` | the same as to list |
+//! | charts | `read #` | the same as for rules | |
+//! | targets | `read #` | `admin #` | the permission to report as the target's host |
+//! | retention | `read #` | `admin #` | |
+//!
+//! A rule needs `read #`, because a consumer evaluates it with its own permissions.
+
+use std::collections::BTreeMap;
+
+use aklight_auth::{AuthError, Permission};
+use aklight_common::Pattern;
+use aklight_protocol::api::{RetentionSetting, SettingKind, SettingView, StorageView};
+use aklight_tsdb::DAY_MS;
+use serde_json::{Map, Value};
+
+use super::StoreHandle;
+use crate::control;
+use crate::error::StoreError;
+use crate::metadata::{
+    FORMAT_SETTINGS, MetadataCommand, SettingChange, StoredSetting, setting_key,
+};
+use crate::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
+
+/// The limits on the settings of one kind, and on the JSON of one setting. Every checkpoint of the metadata holds all.
+const SETTINGS_MAX: usize = 500;
+const SETTING_BYTES_MAX: usize = 8 << 10;
+
+/// A day's growth is estimated only from blocks that cover this many milliseconds.
+const ESTIMATE_AFTER_MS: i64 = 3_600_000;
+
+const UNDECRYPTABLE: &str =
+    "its secret was encrypted with a cluster secret that this broker does not have: enter it again";
+
+impl StoreHandle {
+    fn authorize_all(
+        &self,
+        action: &str,
+        permission: Permission,
+        topics: &str,
+    ) -> Result<(), StoreError> {
+        let pattern =
+            Pattern::new(topics).map_err(|error| StoreError::Invalid(error.to_string()))?;
+        let required = format_args!("{permission} {topics}");
+        self.principal.authorize(action, required, |acl| acl.has(permission, &pattern))?;
+        Ok(())
+    }
+
+    /// Checks that the principal may change the settings of a kind.
+    ///
+    /// # Errors
+    /// When it lacks a permission.
+    pub fn authorize_settings_change(&self, kind: SettingKind) -> Result<(), StoreError> {
+        let action = format!("change the {}", kind.as_str());
+        if matches!(kind, SettingKind::Rules | SettingKind::Charts) {
+            self.authorize_all(&action, Permission::Write, "actions/alerts")?;
+            return self.authorize_all(&action, Permission::Read, "#");
+        }
+        self.authorize_all(&action, Permission::Admin, "#")
+    }
+
+    /// Returns a setting with its secrets in `value`, or without them and with an `error`.
+    fn decrypted(&self, kind: SettingKind, name: String, stored: StoredSetting) -> SettingView {
+        let StoredSetting { mut fields, ciphertext, revision, by } = stored;
+        let secrets = ciphertext.map_or(Some(Map::new()), |text| {
+            let json = self.store.authenticator.decrypt(&setting_key(kind, &name), &text)?;
+            serde_json::from_slice(&json).ok()
+        });
+        let error = secrets.is_none().then(|| UNDECRYPTABLE.to_owned());
+        let names = secrets.iter().flat_map(Map::keys).cloned().collect();
+        fields.extend(secrets.unwrap_or_default());
+        SettingView {
+            name,
+            source: SettingView::STORED.to_owned(),
+            value: fields.into(),
+            secrets: names,
+            revision,
+            updated_by: by,
+            error,
+            ..SettingView::default()
+        }
+    }
+
+    fn decrypted_settings(&self, kind: SettingKind) -> impl Iterator<Item = SettingView> {
+        let stored = self.store.metadata.state().settings(|table| table.of_kind(kind));
+        stored.into_iter().map(move |(name, setting)| self.decrypted(kind, name, setting))
+    }
+
+    /// Returns the settings of a kind without their secrets, ordered by name. If no majority of the brokers responds,
+    /// they may be out of date.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission.
+    pub async fn settings(&self, kind: SettingKind) -> Result<Vec<SettingView>, StoreError> {
+        let permission =
+            if kind == SettingKind::Channels { Permission::Admin } else { Permission::Read };
+        self.authorize_all(&format!("list the {}", kind.as_str()), permission, "#")?;
+        drop(self.store.metadata.barrier(SHORT_READ_TIMEOUT).await);
+        let mut views: Vec<_> = self.decrypted_settings(kind).collect();
+        for fields in views.iter_mut().filter_map(|view| view.value.as_object_mut()) {
+            fields.retain(|name, _| !kind.secret_fields().contains(&name.as_str()));
+        }
+        Ok(views)
+    }
+
+    /// Returns the settings that a consumer or a producer applies, with their secrets. `scope` is `channels`, `rules`,
+    /// or `targets/HOST`.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission, or it is not certain that the settings are current. The caller should
+    /// then keep those that it has.
+    pub async fn settings_to_apply(&self, scope: &str) -> Result<Vec<SettingView>, StoreError> {
+        let (action, host) = (format!("read the settings {scope}"), scope.strip_prefix("targets/"));
+        let (kind, permission, topics) = match (scope, host) {
+            ("channels", _) => {
+                (SettingKind::Channels, Permission::Read, "$SYS/settings/channels".to_owned())
+            }
+            ("rules", _) => (SettingKind::Rules, Permission::Read, "#".to_owned()),
+            (_, Some(host)) => {
+                // An application that may write all metrics must not learn the passwords of exporters.
+                self.principal.authorize(
+                    format_args!("{action}"),
+                    format_args!("producer {host}"),
+                    |acl| acl.host() == Some(host) || acl.can_produce_as(host),
+                )?;
+                (SettingKind::Targets, Permission::Write, format!("metrics/docker/{host}/cpu"))
+            }
+            _ => {
+                return Err(StoreError::Invalid(
+                    "write channels, rules or targets/HOST".to_owned(),
+                ));
+            }
+        };
+        self.authorize_all(&action, permission, &topics)?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        let mut stored = self.store.metadata.state().settings(|table| table.of_kind(kind));
+        stored.retain(|(_, it)| it.fields.get("host").and_then(Value::as_str) == host);
+        Ok(stored.into_iter().map(|(name, it)| self.decrypted(kind, name, it)).collect())
+    }
+
+    /// Returns a setting with its secrets, so that a change can keep them. The caller must not show them.
+    ///
+    /// # Errors
+    /// When the principal may not change the setting, or no majority of the brokers responds.
+    pub async fn setting_to_change(
+        &self,
+        kind: SettingKind,
+        name: &str,
+    ) -> Result<Option<SettingView>, StoreError> {
+        self.authorize_settings_change(kind)?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        Ok(self.decrypted_settings(kind).find(|view| view.name == name))
+    }
+
+    /// Stores a setting, or deletes it if `fields` is `None`. `replaces` is the revision that it has now, or 0.
+    ///
+    /// # Errors
+    /// `Refused` if the revision differs, a limit is reached, or a broker runs an older release. Other errors are those
+    /// of [`Self::setting_to_change`].
+    pub async fn change_setting(
+        &self,
+        (kind, name): (SettingKind, &str),
+        replaces: u64,
+        fields: Option<Map<String, Value>>,
+    ) -> Result<(), StoreError> {
+        self.authorize_settings_change(kind)?;
+        let (metadata, key) = (&self.store.metadata, setting_key(kind, name));
+        if replaces == 0 && metadata.state().settings(|it| it.of_kind(kind).len()) >= SETTINGS_MAX {
+            let text = format!("there are {SETTINGS_MAX} {} already: delete one", kind.as_str());
+            return Err(StoreError::Refused(text));
+        }
+        let setting =
+            fields.map(|fields| self.encrypted(kind, &key, fields, replaces)).transpose()?;
+        control::raise_format_version(&self.store, FORMAT_SETTINGS).await?;
+        // The audit entry is made first, because the change may take effect even if the write times out.
+        let action = match &setting {
+            Some(setting) => {
+                let secrets = if setting.ciphertext.is_some() { ", and its secrets" } else { "" };
+                format!(
+                    "set the {} {name}: {}{secrets}",
+                    kind.noun(),
+                    Value::from(setting.fields.clone())
+                )
+            }
+            None => format!("delete the {} {name}", kind.noun()),
+        };
+        self.audit(&action);
+        let revision = setting.as_ref().map_or(0, |setting| setting.revision);
+        metadata
+            .write(&MetadataCommand::Setting(SettingChange { key: key.clone(), replaces, setting }))
+            .await?;
+        if metadata.state().settings(|table| table.revision(&key)) != revision {
+            let text = format!(
+                "another request has changed the {} at the same time: try again",
+                kind.noun()
+            );
+            return Err(self.principal.deny(&action, AuthError::Conflict(text)).into());
+        }
+        metadata.request_checkpoint();
+        Ok(())
+    }
+
+    fn encrypted(
+        &self,
+        kind: SettingKind,
+        key: &str,
+        fields: Map<String, Value>,
+        replaces: u64,
+    ) -> Result<StoredSetting, StoreError> {
+        if Value::from(fields.clone()).to_string().len() > SETTING_BYTES_MAX {
+            let text = format!("a {} must have at most {SETTING_BYTES_MAX} bytes", kind.noun());
+            return Err(StoreError::Invalid(text));
+        }
+        let (secrets, fields): (Map<_, _>, _) =
+            fields.into_iter().partition(|(name, _)| kind.secret_fields().contains(&name.as_str()));
+        let encrypt =
+            |json: Value| self.store.authenticator.encrypt(key, json.to_string().as_bytes());
+        let ciphertext = (!secrets.is_empty()).then(|| encrypt(secrets.into())).transpose()?;
+        let by = self.principal.account_name().unwrap_or_default().to_owned();
+        Ok(StoredSetting { fields, ciphertext, revision: self.now_us().max(replaces + 1), by })
+    }
+
+    /// Returns this broker's disk use, and the retention in force.
+    ///
+    /// # Errors
+    /// When the principal lacks `read #`.
+    pub fn storage(&self) -> Result<StorageView, StoreError> {
+        self.authorize_all("see the disk use", Permission::Read, "#")?;
+        let (partitions, stats) = (&self.store.partitions, &self.store.stats);
+        let (all, log) = (partitions.all(), partitions.stream_defaults().retention);
+        let series = self.store.series_limiter.config.with_retention(partitions.stored_retention());
+        let blocks: Vec<_> = all.iter().flat_map(|it| it.series().tsdb.manifest().blocks).collect();
+        let series_bytes: u64 = blocks.iter().map(|block| block.bytes).sum();
+        // The spans are added by day, so that a single very old sample does not count as years.
+        let mut days = BTreeMap::<_, (i64, i64)>::new();
+        for block in &blocks {
+            let span = days.entry(block.day()).or_insert((block.min_ms, block.max_ms));
+            *span = (span.0.min(block.min_ms), span.1.max(block.max_ms));
+        }
+        let covered_ms: i64 = days.values().map(|(first, last)| last - first).sum();
+        let series_bytes_per_day = (covered_ms >= ESTIMATE_AFTER_MS)
+            .then(|| (series_bytes as f64 * DAY_MS as f64 / covered_ms as f64) as u64);
+        let series_bytes_max = series.bytes_max_on(stats);
+        Ok(StorageView {
+            retention: RetentionSetting {
+                series_ms: series.retention.and_then(|it| it.as_millis().try_into().ok()),
+                series_bytes: series.bytes_max,
+                log_ms: log.age_us.map(|us| us / 1000),
+                log_bytes: log.bytes,
+            },
+            free_bytes: stats.disk_free_bytes.get().cast_unsigned(),
+            log_bytes: all.iter().map(|partition| partition.bytes()).sum(),
+            series_bytes,
+            series_bytes_max,
+            series_bytes_per_day,
+            days_that_fit: series_bytes_max
+                .zip(series_bytes_per_day)
+                .and_then(|(max, day)| max.checked_div(day)),
+        })
+    }
+}

@@ -1,0 +1,101 @@
+//! Polls the brokers for the scrape targets that the cluster stores for this host.
+
+use std::time::Duration;
+
+use aklight_client::{Client, ClientConfig, ClientError};
+use aklight_protocol::api::{SettingView, TargetSetting};
+use aklight_protocol::wire::ErrorCode;
+use serde::Deserialize as _;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use super::{AppsConfig, ScrapeArg, ScrapeTarget};
+
+/// How often the targets are requested. A user who has added one waits this long for its first scrape.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The interval after a refused login. Brokers limit the rate of failed logins, and the samples need them more.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The interval if the broker is too old, or the key lacks the permission.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Sends the producer's own targets and the stored ones to `targets` whenever they change. While no broker responds,
+/// the previous ones stay.
+pub(super) async fn poll(config: AppsConfig, targets: watch::Sender<Vec<ScrapeTarget>>) {
+    let (mut brokers, mut client, mut current) = (config.brokers.clone(), None, Vec::new());
+    let (scope, mut interval) = (format!("targets/{}", config.producer), POLL_INTERVAL);
+    loop {
+        sleep(interval).await;
+        interval = match fetch(&brokers, &mut client, &scope).await {
+            Ok(stored) if stored == current => POLL_INTERVAL,
+            Ok(stored) => {
+                targets.send_replace(merge(&config, &stored));
+                current = stored;
+                POLL_INTERVAL
+            }
+            Err(error) => {
+                debug!(%error, "cannot read the stored scrape targets");
+                client = None;
+                brokers.brokers.rotate_left(1);
+                match (error.code(), error) {
+                    (Some(ErrorCode::BadCommand | ErrorCode::Forbidden), _) => REFUSED_INTERVAL,
+                    (_, ClientError::Login { .. }) => LOGIN_BACKOFF,
+                    _ => POLL_INTERVAL,
+                }
+            }
+        };
+    }
+}
+
+async fn fetch(
+    config: &ClientConfig,
+    client: &mut Option<Client>,
+    scope: &str,
+) -> Result<Vec<SettingView>, ClientError> {
+    match client {
+        Some(client) => client.settings(scope).await,
+        None => client.insert(Client::connect(config.clone()).await?).settings(scope).await,
+    }
+}
+
+fn merge(config: &AppsConfig, stored: &[SettingView]) -> Vec<ScrapeTarget> {
+    let mut targets = config.targets.clone();
+    for view in stored {
+        match to_target(config, view) {
+            Ok(target) => targets.push(target),
+            Err(error) => warn!("the stored target {} is not scraped: {error}", view.name),
+        }
+        if let Some(source) = ScrapeTarget::find_duplicate(&targets) {
+            warn!(
+                "the stored target {} is not scraped: another one is {source} already",
+                view.name
+            );
+            targets.pop();
+        }
+    }
+    targets
+}
+
+fn to_target(config: &AppsConfig, view: &SettingView) -> Result<ScrapeTarget, String> {
+    view.error.clone().map_or(Ok(()), Err)?;
+    // The error of the parser may quote the password.
+    let setting = TargetSetting::deserialize(&view.value)
+        .map_err(|_| "it has unknown fields: upgrade this producer")?;
+    let arg: ScrapeArg = format!("job={}", setting.url).parse()?;
+    let mut target = ScrapeArg { job: setting.job.unwrap_or_else(|| view.name.clone()), ..arg }
+        .into_target(&config.producer, config.interval);
+    // The key of a host may write only series whose instance names that host.
+    if let Some((host, port)) =
+        target.instance.rsplit_once(':').filter(|(host, _)| *host != config.producer)
+    {
+        target.instance = format!("{host}@{}:{port}", config.producer);
+    }
+    // The setters leave a percent sign as it is, and the client decodes both values. They fail only without a host.
+    let [username, password] =
+        [setting.username, setting.password].map(|it| it.map(|it| it.replace('%', "%25")));
+    let _ = target.url.set_username(&username.unwrap_or_default());
+    let _ = target.url.set_password(password.as_deref());
+    Ok(target)
+}

@@ -1,0 +1,146 @@
+//! Measures the load, the swap space, the temperatures and the busiest processes, with `sysinfo`.
+//!
+//! Only the names of processes are read. Their command lines may contain secrets.
+
+use std::cmp::Reverse;
+use std::path::Path;
+
+use aklight_common::text::shorten;
+use sysinfo::{Components, MemoryRefreshKind, ProcessRefreshKind, ProcessesToUpdate, System};
+
+use super::FsRoot;
+use crate::sample::{FieldValue, Sample};
+
+/// How often these figures are measured. Reading the state of 500 processes takes about 10 ms.
+pub(crate) const SYSTEM_INTERVAL_US: u64 = 15_000_000;
+
+/// The number of processes that are listed for their CPU use, and again for their memory.
+const TOP_PROCESSES: usize = 8;
+
+/// The limits that keep a sample within one atomic write to a pipe.
+const SENSORS_MAX: usize = 48;
+const TEXT_CHARS_MAX: usize = 48;
+
+pub(crate) struct SystemReader {
+    system: Option<System>,
+    sensors: Option<Components>,
+    os: String,
+    /// False in a container that measures its host, but has processes of its own.
+    sees_processes: bool,
+}
+
+impl SystemReader {
+    pub(crate) fn new(root: &FsRoot) -> Self {
+        let release = root.read("/etc/os-release").unwrap_or_default();
+        let os = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+        let own_pid = std::fs::read_link(root.path(Path::new("/proc/self")));
+        Self {
+            system: System::new().ok(),
+            sensors: Components::new().ok(),
+            os: short(os.unwrap_or_default().trim_matches('"')),
+            sees_processes: own_pid
+                .is_ok_and(|pid| pid.as_os_str() == &*std::process::id().to_string()),
+        }
+    }
+
+    /// Returns the samples by the last level of their topics.
+    pub(crate) fn read(&mut self, ts_ms: u64) -> Vec<(&'static str, Sample)> {
+        let samples = [
+            ("system", self.read_system(ts_ms)),
+            ("temperature", self.read_temperatures(ts_ms)),
+            ("processes", self.sees_processes.then(|| self.read_processes(ts_ms)).flatten()),
+        ];
+        samples.into_iter().filter_map(|(name, sample)| Some((name, sample?))).collect()
+    }
+
+    fn read_system(&mut self, ts_ms: u64) -> Option<Sample> {
+        let load = System::load_average().ok()?;
+        let system = self.system.as_mut()?;
+        system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_swap());
+        let sample = Sample::new(ts_ms, load.one, "count")
+            .with("load5", load.five)
+            .with("load15", load.fifteen)
+            .with("swap_bytes", system.used_swap())
+            .with("swap_limit_bytes", system.total_swap())
+            .with_some("uptime_s", System::uptime().ok())
+            .with("os", &*self.os)
+            .with("kernel", &*short(&System::kernel_version().unwrap_or_default()))
+            .with("version", env!("CARGO_PKG_VERSION"));
+        Some(sample)
+    }
+
+    fn read_temperatures(&mut self, ts_ms: u64) -> Option<Sample> {
+        let sensors = self.sensors.as_mut()?;
+        sensors.refresh(true);
+        temperatures(ts_ms, sensors.iter().filter_map(|it| Some((it.label(), it.temperature()?))))
+    }
+
+    fn read_processes(&mut self, ts_ms: u64) -> Option<Sample> {
+        let figures = ProcessRefreshKind::nothing().with_cpu().with_memory().without_tasks();
+        let system = self.system.as_mut()?;
+        system.refresh_processes_specifics(ProcessesToUpdate::All, true, figures);
+        let mut all: Vec<_> = system.processes().values().collect();
+        let count = all.len() as u64;
+        all.sort_by(|a, b| b.cpu_usage().total_cmp(&a.cpu_usage()));
+        all.get_mut(TOP_PROCESSES..).unwrap_or_default().sort_by_key(|it| Reverse(it.memory()));
+        let rows = all.iter().take(2 * TOP_PROCESSES).map(|process| {
+            FieldValue::List(vec![
+                u64::from(process.pid().as_u32()).into(),
+                short(&process.name().to_string_lossy()).as_str().into(),
+                f64::from(process.cpu_usage()).into(),
+                process.memory().into(),
+            ])
+        });
+        (count > 0).then(|| {
+            Sample::new(ts_ms, count, "count").with("top", FieldValue::List(rows.collect()))
+        })
+    }
+}
+
+/// Returns a text whose JSON is short too.
+fn short(text: &str) -> String {
+    shorten(&text.replace(char::is_control, "?"), TEXT_CHARS_MAX, char::len_utf8).into_owned()
+}
+
+/// Returns the highest temperature, with a field for each sensor. Sensors with the same label are numbered.
+fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -> Option<Sample> {
+    let mut fields = Vec::<(String, f64)>::new();
+    for (label, celsius) in sensors.filter(|(_, celsius)| celsius.is_finite()) {
+        let words = label.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+        let mut stem =
+            words.fold("sensor".to_owned(), |name, word| format!("{name}_{}", word.to_lowercase()));
+        stem.truncate(TEXT_CHARS_MAX);
+        let mut names = (1..).map(|n| if n == 1 { stem.clone() } else { format!("{stem}_{n}") });
+        let name = names.find(|name| fields.iter().all(|(used, _)| used != name))?;
+        fields.push((name, celsius.into()));
+    }
+    let highest = fields.iter().map(|(_, celsius)| *celsius).reduce(f64::max)?;
+    let fields = fields.into_iter().take(SENSORS_MAX);
+    Some(fields.fold(Sample::new(ts_ms, highest, "°C"), |sample, (name, celsius)| {
+        sample.with(name, celsius)
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_sensor_has_a_field_and_a_host_without_sensors_no_sample() {
+        let sensors = [
+            ("coretemp Package id 0", 61.0),
+            ("nvme Composite", 38.5),
+            ("nvme Composite", 40.0),
+            ("x", f32::NAN),
+        ];
+        assert_eq!(
+            temperatures(1, sensors.into_iter()).expect("a sample").to_json(),
+            r#"{"ts":1,"value":61,"unit":"°C","sensor_coretemp_package_id_0":61,"sensor_nvme_composite":38.5,"sensor_nvme_composite_2":40}"#
+        );
+        assert_eq!(temperatures(1, std::iter::empty()), None);
+        let label = "long ".repeat(40);
+        let many =
+            temperatures(u64::MAX, std::iter::repeat_n((&*label, -100.25), 500)).expect("a sample");
+        assert!(many.to_json().len() + 300 < libc::PIPE_BUF);
+    }
+}
