@@ -8,8 +8,10 @@ use std::time::Duration;
 use aklight_client::{Client, ClientConfig, ClientError, default_http_address, parse_brokers};
 use aklight_common::clock::{Clock as _, SystemClock};
 use anyhow::Context;
-use clap::Args;
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 
+use crate::context::ContextFile;
 use crate::login::{self, CommandLoginArgs};
 
 /// The default address of the first broker on a host.
@@ -31,16 +33,79 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The flags that name the brokers and the login, for every command that connects to them.
-#[derive(Debug, Clone, Args)]
+/// The brokers and the login, for every command that connects to brokers. They come from flags and a saved context.
+#[derive(Debug, Clone)]
 pub struct BrokerListArgs {
-    /// The brokers to try: host:port, separated by commas
-    #[arg(long, env = "AKLIGHT_BROKERS", default_value = DEFAULT_BROKER,
-          value_name = "HOST:PORT,…", value_parser = AddressList::parse)]
     brokers: AddressList,
+    /// The HTTP addresses of the context.
+    http: Option<Vec<String>>,
     /// The key and the certificate authorities.
-    #[command(flatten)]
     pub login: CommandLoginArgs,
+}
+
+#[derive(Debug, Args)]
+struct BrokerFlags {
+    /// The brokers to try: host:port, separated by commas [default: those of the context, or 127.0.0.1:7000]
+    #[arg(long, env = "AKLIGHT_BROKERS", value_name = "HOST:PORT,…", value_parser = AddressList::parse)]
+    brokers: Option<AddressList>,
+    /// The saved brokers and login to use [default: those that `aklight context use` has selected]
+    #[arg(long, env = "AKLIGHT_CONTEXT", value_name = "NAME")]
+    context: Option<String>,
+    #[command(flatten)]
+    login: CommandLoginArgs,
+}
+
+impl BrokerFlags {
+    /// Applies the context. The current one is ignored if an address is given, so that its key is never sent to another
+    /// cluster.
+    fn resolve(self, has_address: bool) -> anyhow::Result<BrokerListArgs> {
+        let Self { brokers, context, login } = self;
+        let context = context.filter(|name| !name.is_empty());
+        let file = if context.is_none() && has_address {
+            ContextFile::default()
+        } else {
+            ContextFile::read()?
+        };
+        let saved = context
+            .as_ref()
+            .or(file.current.as_ref())
+            .map(|name| file.get(name).cloned())
+            .transpose()?;
+        let saved = saved.unwrap_or_default();
+        let http = saved.http.filter(|_| brokers.is_none());
+        let default =
+            if saved.brokers.is_empty() { vec![DEFAULT_BROKER.to_owned()] } else { saved.brokers };
+        Ok(BrokerListArgs {
+            brokers: brokers.unwrap_or(AddressList(default)),
+            http,
+            login: login.or(saved.login),
+        })
+    }
+}
+
+impl FromArgMatches for BrokerListArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let flags = BrokerFlags::from_arg_matches(matches)?;
+        // `HttpArgs` adds the flag `--http`.
+        let has_address = flags.brokers.is_some() || matches.ids().any(|id| id == "http");
+        flags
+            .resolve(has_address)
+            .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error:#}")))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|args| *self = args)
+    }
+}
+
+impl Args for BrokerListArgs {
+    fn augment_args(command: Command) -> Command {
+        BrokerFlags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        BrokerFlags::augment_args_for_update(command)
+    }
 }
 
 /// A list of broker addresses whose format has been checked.
@@ -72,6 +137,9 @@ impl BrokerListArgs {
 
     /// Returns the default HTTP addresses of these brokers.
     pub(crate) fn http_addresses(&self) -> Vec<String> {
+        if let Some(addresses) = &self.http {
+            return addresses.clone();
+        }
         if self.brokers.0 == [DEFAULT_BROKER] {
             return DEFAULT_HTTP_ADDRESSES.map(str::to_owned).to_vec();
         }

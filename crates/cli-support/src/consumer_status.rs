@@ -9,13 +9,10 @@ use aklight_app::format::format_time;
 use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, PartitionId, Pattern};
+pub use aklight_consumer::status::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS};
 use serde_json::Value;
 
 use crate::output::{elements, printable, printable_str};
-
-/// A consumer that has written no status record for this long counts as inactive. The limit allows for one or two
-/// failed writes.
-pub const STALE_AFTER_MS: u64 = 20_000;
 
 /// How long to wait for a new record from a consumer that seems inactive. Its last record may look old only because its
 /// clock is wrong.
@@ -110,9 +107,6 @@ pub fn format_mute(mute: &Value) -> String {
     let until = mute["until"].as_u64().map(format_time).unwrap_or_default();
     format!("Muted until {until} by {}: {rule} for {}{reason}", text("by"), text("match"))
 }
-
-/// The message that is shown if no consumer is active.
-pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer";
 
 /// Reads the state of all consumers. If a consumer seems inactive, waits a few seconds for its next record.
 pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {

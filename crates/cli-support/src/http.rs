@@ -13,12 +13,13 @@ use crate::output::OutputArgs;
 /// The flags of every command that uses HTTP.
 #[derive(Debug, Clone, Args)]
 pub struct HttpArgs {
+    /// The brokers, as named by `--brokers`.
+    // This field is first, because its parser must see `--http`, which the parser of the next field removes.
+    #[command(flatten)]
+    pub brokers: BrokerListArgs,
     /// Where brokers serve HTTP, if not 70 ports above those of --brokers: host:port, separated by commas
     #[arg(long, env = "AKLIGHT_HTTP", value_name = "HOST:PORT,…", value_parser = parse_addresses)]
     http: Option<AddressList>,
-    /// The brokers, as named by `--brokers`.
-    #[command(flatten)]
-    pub brokers: BrokerListArgs,
 }
 
 /// The flags of a command that sends an HTTP request and prints the response.

@@ -5,6 +5,7 @@ pub mod child;
 pub mod cluster_view;
 pub mod connect;
 pub mod consumer_status;
+pub mod context;
 pub mod findings;
 pub mod http;
 pub mod jobs_executable;

@@ -12,6 +12,7 @@ use aklight_auth::{ClusterSecrets, ROOT, SECRET_FILE};
 use aklight_client::{ClientConfig, ClientError, Login, LoginArgs, can_connect};
 use anyhow::{Context, ensure};
 use clap::Args;
+use serde::{Deserialize, Serialize};
 use tokio::net::lookup_host;
 
 /// The advice that is shown to the user after a failed login.
@@ -20,9 +21,10 @@ pub const LOGIN_HINT: &str = "Give a key with --key-file FILE or AKLIGHT_KEY, an
 default data directory and you may read it.";
 
 /// The flags with which a command logs in.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args, Serialize, Deserialize)]
 pub struct CommandLoginArgs {
     #[command(flatten)]
+    #[serde(flatten)]
     client: LoginArgs,
     /// The cluster's secret, which gives the key root and the certificate authority [default: the secret of a broker on
     /// this host]
@@ -31,6 +33,26 @@ pub struct CommandLoginArgs {
 }
 
 impl CommandLoginArgs {
+    /// Returns these flags, completed with those of a saved context.
+    pub(crate) fn or(self, saved: Self) -> Self {
+        if self.cluster_secret_file.is_some() {
+            return self;
+        }
+        Self {
+            client: self.client.or(saved.client),
+            cluster_secret_file: saved.cluster_secret_file,
+        }
+    }
+
+    /// Returns flags that are valid in any directory. Fails if one of their files does not exist.
+    pub fn with_absolute_paths(mut self) -> anyhow::Result<Self> {
+        for path in self.client.paths_mut().chain(&mut self.cluster_secret_file) {
+            ensure!(path.exists(), "{} does not exist", path.display());
+            *path = std::path::absolute(&path)?;
+        }
+        Ok(self)
+    }
+
     /// Returns the login for the brokers at these addresses. `--key` and `--ca` take precedence over a secret.
     pub async fn resolve(&self, addresses: &[String]) -> anyhow::Result<Login> {
         let explicit = self.client.login();

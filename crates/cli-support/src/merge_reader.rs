@@ -127,6 +127,7 @@ impl MergeReader {
         from: StartPosition,
         ends: Option<&PartitionOffsets>,
     ) -> anyhow::Result<Self> {
+        client.request_timestamps().await?;
         let mut pending = Vec::new();
         let mut candidates = 0;
         for mut partition in client.partitions_for(pattern).await? {
@@ -232,10 +233,10 @@ async fn newest_offsets(
     }
 }
 
-/// Returns the time of measurement from the field `ts` of a record's payload.
+/// Returns the time of measurement from the field `ts` of a record's payload, or else the time of its arrival.
 pub(crate) fn timestamp_ms(message: &Message) -> Option<u64> {
-    let payload: serde_json::Value = serde_json::from_slice(&message.payload).ok()?;
-    payload["ts"].as_u64()
+    let payload: serde_json::Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+    payload["ts"].as_u64().or(message.time_ms)
 }
 
 #[cfg(test)]

@@ -33,11 +33,16 @@ pub enum Format {
 #[derive(Debug, Clone, Args)]
 pub struct OutputArgs {
     /// How to print: a table, or JSON
-    #[arg(long, value_enum, env = "AKLIGHT_OUTPUT", default_value = "table")]
+    #[arg(long, short, global = true, value_enum, env = "AKLIGHT_OUTPUT", default_value = "table")]
     pub output: Format,
 }
 
 impl OutputArgs {
+    /// Prints the sentence that confirms a change. In JSON it is the field `done`, as in the HTTP API.
+    pub fn done(&self, text: &str) -> anyhow::Result<()> {
+        self.print(&json!({ "done": text }), &escape_controls(text))
+    }
+
     /// Prints `json` if the output format is JSON, and `text` otherwise.
     pub fn print(&self, json: &Value, text: &str) -> anyhow::Result<()> {
         let mut output = Output::new(self);
@@ -165,6 +170,7 @@ fn message_json(message: &Message) -> Value {
         "topic": message.topic.as_str(),
         "partition": message.partition.get(),
         "offset": message.offset.get(),
+        "timestamp": message.time_ms.or_else(|| timestamp_ms(message)),
         "key": value(&message.key, attributes.has_null_key()),
         "payload": value(&message.payload, attributes.has_null_payload()),
     });

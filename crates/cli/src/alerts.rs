@@ -22,7 +22,7 @@ use aklight_common::Pattern;
 use aklight_consumer::RetryArgs;
 use aklight_consumer::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use serde_json::{Value, json};
 use test_notification::SendTestArgs;
 
 #[derive(Debug, Args)]
@@ -46,7 +46,12 @@ enum AlertsCommand {
     /// Show whether notifications were delivered
     Deliveries(DeliveriesArgs),
     /// Resend notifications that could not be delivered
-    Retry(Box<RetryArgs>),
+    Retry {
+        #[command(flatten)]
+        retry: Box<RetryArgs>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -79,7 +84,15 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
         AlertsCommand::Unmute(args) => actions::unmute(args)?,
         AlertsCommand::Test(args) => return test_notification::run(args),
         AlertsCommand::Deliveries(args) => block_on(list_deliveries(args))?,
-        AlertsCommand::Retry(args) => return aklight_consumer::alerts_retry(args),
+        AlertsCommand::Retry { retry, output } => {
+            let (sent, kept) = aklight_consumer::alerts_retry(retry)?;
+            let text = match sent + kept {
+                0 => format!("no dead letters to send in {}", retry.offsets_dir.display()),
+                _ => format!("{sent} sent, {kept} kept"),
+            };
+            output.print(&json!({ "sent": sent, "kept": kept }), &text)?;
+            return Ok(if kept == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -7,6 +7,8 @@ use aklight_protocol::api::{ConsumerKind, ConsumerReset, ConsumerSelector, Consu
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
 
+use crate::confirmation::ConfirmationArgs;
+
 const EXAMPLES: &str = "\
 Examples:
   aklight consumers list
@@ -32,11 +34,19 @@ enum ConsumersCommand {
     /// List native consumers, Kafka groups and MQTT sessions, with their lag
     List(AdminArgs),
     /// Show the offset and the lag of a consumer in each topic and partition
+    #[command(visible_alias = "describe")]
     Show(NameArgs),
     /// Move the offsets of a stopped consumer backwards or forwards
+    #[command(visible_alias = "seek")]
     Reset(ResetArgs),
     /// Delete a stopped consumer with its offsets
-    Remove(NameArgs),
+    #[command(visible_alias = "delete")]
+    Remove {
+        #[command(flatten)]
+        name: NameArgs,
+        #[command(flatten)]
+        confirmation: ConfirmationArgs,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -111,11 +121,13 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
             let consumer = session.call(|admin| admin.reset_consumer(&selector, &reset)).await?;
             print_consumer(&name.common.output, &consumer)
         }
-        ConsumersCommand::Remove(name) => {
+        ConsumersCommand::Remove { name, confirmation } => {
             let (session, selector) = (name.common.http.any_broker(), name.selector());
+            confirmation
+                .ask(async { Ok(format!("Delete the consumer {} with its offsets?", selector.id)) })
+                .await?;
             session.call(|admin| admin.delete_consumer(&selector)).await?;
-            let text = format!("The consumer {} is removed.", printable(selector.id.as_bytes()));
-            name.common.output.print(&json!({ "done": text }), &text)
+            name.common.output.done(&format!("The consumer {} is removed.", selector.id))
         }
     }
 }

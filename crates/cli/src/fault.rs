@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use aklight_app::settings::{EXIT_USAGE, with_default_unit};
 use aklight_cli_support::connect::block_on;
-use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::http::AdminArgs;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
@@ -26,7 +26,7 @@ pub struct FaultArgs {
     #[arg(value_name = "DELAY", required_if_eq("fault", "slow"), value_parser = parse_delay_ms)]
     delay_ms: Option<u64>,
     #[command(flatten)]
-    http: HttpArgs,
+    common: AdminArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -60,7 +60,7 @@ pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::from(EXIT_USAGE));
     }
     request["broker"] = args.broker.into();
-    let result = block_on(async { args.http.any_broker().post("/fault", &request).await })?;
-    anstream::println!("{result}");
+    let result = block_on(async { args.common.http.any_broker().post("/fault", &request).await })?;
+    args.common.output.done(&result)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -14,6 +14,8 @@ use anyhow::Context;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
+use crate::topics::check_kafka_name;
+
 /// The flags that choose records by their time.
 const TIME_RANGE_FLAGS: [&str; 3] = ["from", "to", "last"];
 
@@ -86,7 +88,7 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
     let client = Client::connect(args.brokers.config_with_headers().await?).await?;
     let mut reader = MergeReader::open(client, &args.pattern, from, None).await?;
     let mut output = Output::new(&args.output);
-    let mut records = 0_u64;
+    let mut records = 0;
     while let Some((arrival_ms, message)) = reader.next().await? {
         if to.is_some_and(|to| arrival_ms > to) {
             break;
@@ -94,8 +96,11 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
         output.record(&message)?;
         records += 1;
     }
+    if records == 0 {
+        check_kafka_name(&mut args.brokers.connect().await?, &args.pattern).await?;
+    }
     if output.format() == Format::Table {
-        anstream::eprintln!("{records} records");
+        anstream::eprintln!("{}", count_records(records));
     }
     Ok(())
 }
@@ -109,6 +114,7 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
         wait_ms: u64::try_from(args.wait.as_millis()).unwrap_or(FETCH_WAIT_MS_MAX),
     };
     let mut client = Client::connect(args.brokers.config_with_headers().await?).await?;
+    client.request_timestamps().await?;
     let response = match (args.offset, request.partition) {
         (Some(_), _) => client.fetch(&request).await?,
         (None, Some(id)) => {
@@ -118,6 +124,9 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
         }
         (None, None) => fetch_oldest(&mut client, args).await?,
     };
+    if response.messages.is_empty() {
+        check_kafka_name(&mut client, &args.pattern).await?;
+    }
     client.quit().await?;
     let mut output = Output::new(&args.output);
     for message in &response.messages {
@@ -125,10 +134,14 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
     }
     if output.format() == Format::Table {
         let next: Vec<_> = response.next.iter().map(|(p, next)| format!("{p}:{next}")).collect();
-        let records = response.messages.len();
-        anstream::eprintln!("{records} records; next offsets: {}", next.join(", "));
+        let records = count_records(response.messages.len());
+        anstream::eprintln!("{records}; next offsets: {}", next.join(", "));
     }
     Ok(())
+}
+
+fn count_records(count: usize) -> String {
+    format!("{count} record{}", if count == 1 { "" } else { "s" })
 }
 
 /// Fetches the records of all partitions, each from its log start offset on.

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::consumer_status::fetch_consumers;
-use aklight_cli_support::output::printable;
+use aklight_cli_support::output::{OutputArgs, printable};
 use aklight_client::{Client, ClientError, Message};
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
@@ -28,6 +28,8 @@ pub struct ForgetArgs {
     name: String,
     #[command(flatten)]
     brokers: BrokerListArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Marks the host with the given name as forgotten. If there is no such host, marks the consumer
@@ -69,8 +71,8 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
         );
     };
     client.quit().await?;
-    anstream::println!("The {kind} {name} is forgotten. It is shown again when it reports again.");
-    Ok(())
+    args.output
+        .done(&format!("The {kind} {name} is forgotten. It is shown again when it reports again."))
 }
 
 /// Returns the newest record of each pending or firing alert that the account may read, with its parsed payload.

@@ -14,18 +14,24 @@ mod backup;
 mod client_keys;
 mod cluster;
 mod completions_and_man;
+mod confirmation;
 mod consumers;
+mod context;
 mod debug;
 mod doctor;
 mod fault;
 mod fetch;
 mod forget;
+mod hosts;
 mod job;
 mod login_link;
 mod produce;
+mod progress;
+mod query;
 mod queue;
 mod rules;
 mod secret;
+mod settings;
 mod stream;
 mod tail;
 mod topics;
@@ -37,7 +43,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use aklight_app::logging::LogArgs;
-use aklight_app::settings::{self, EXIT_FAILED, EXIT_SUCCESS, EXIT_USAGE};
+use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, EXIT_USAGE, parse, with_config_flag};
 use aklight_broker::BrokerArgs;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::login;
@@ -74,13 +80,27 @@ enum Command {
     Consumer(Box<ConsumerArgs>),
     /// Watch hosts and containers, live, in a terminal
     Top(top::TopArgs),
+    /// List hosts, and add or remove one
+    #[command(alias = "host")]
+    Hosts(hosts::HostsArgs),
+    /// Evaluate a PromQL expression
+    Query(query::QueryArgs),
     /// List, acknowledge and mute alerts, and test whether they arrive
+    #[command(alias = "alert")]
     Alerts(alerts::AlertsArgs),
-    /// Check rules, and test them on stored records
+    /// List and add alert rules, and test them on stored records
+    #[command(alias = "rule")]
     Rules(rules::RulesArgs),
+    /// List, add and test notification channels
+    #[command(alias = "channel")]
+    Channels(settings::channels::ChannelsArgs),
+    /// List and add the Prometheus exporters that are scraped
+    #[command(alias = "target")]
+    Targets(settings::targets::TargetsArgs),
     /// Remove a decommissioned host or consumer from all views, and end its alerts
     Forget(forget::ForgetArgs),
-    /// List topics
+    /// List, describe, create and delete topics
+    #[command(alias = "topic")]
     Topics(topics::TopicsArgs),
     /// Append records, from the command line or standard input
     Produce(produce::ProduceArgs),
@@ -92,17 +112,24 @@ enum Command {
     #[command(alias = "streams")]
     Stream(Box<stream::StreamArgs>),
     /// Show the lag of consumers, Kafka groups and MQTT sessions, and reset their offsets
+    #[command(aliases = ["group", "groups"])]
     Consumers(Box<consumers::ConsumersArgs>),
     /// Send and receive the messages of queues, and manage queues
+    #[command(alias = "queues")]
     Queue(queue::QueueArgs),
     /// Run a command for each message of a queue, with retries
     Work(work::WorkArgs),
     /// Run a SQL query over metrics, topics and files
     Sql(job::sql::SqlArgs),
     /// Run SQL or programs over topics and files, once or continuously
+    #[command(alias = "jobs")]
     Job(job::JobArgs),
     /// Show brokers, leaders and replica lag; add, remove or replace brokers
     Cluster(cluster::ClusterArgs),
+    /// Save the brokers and the login of a cluster under a name
+    Context(context::ContextArgs),
+    /// Show the disk use, and change how long data is kept
+    Retention(settings::retention::RetentionArgs),
     /// List, add and change users, print login links, and end sessions
     Users(accounts::users::UsersArgs),
     /// List, add and change the keys with which programs log in
@@ -198,7 +225,7 @@ fn main() -> ExitCode {
     // `up` and `serve` start this program again as /proc/self/exe. Without this call, process lists would show it as
     // `exe`. A failure is ignored, because the program also runs without the right name.
     let _ = nix::sys::prctl::set_name(c"aklight");
-    let Cli { log, command } = settings::parse();
+    let Cli { log, command } = parse();
     if command.is_service() {
         log.init();
     } else if !command.is_full_screen() {
@@ -220,7 +247,7 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
-    let full_command = || settings::with_config_flag(Cli::command());
+    let full_command = || with_config_flag(Cli::command());
     match command {
         Command::Serve(args) => return up::serve::run(&args, log),
         Command::Up(args) => return up::run(&args, log),
@@ -239,10 +266,16 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Restore(args) => return backup::restore(&args),
         Command::Doctor(args) => return doctor::run(&args),
         Command::Debug(args) => return debug::run(&args),
-        Command::CheckRules(args) => return aklight_consumer::check_rules(&args.file),
+        Command::CheckRules(args) => return rules::check(&args),
         Command::Rules(args) => return rules::run(&args),
         Command::Alerts(args) => return alerts::run(&args),
         Command::Produce(args) => block_on(produce::run(&args))?,
+        Command::Hosts(args) => block_on(hosts::run(&args))?,
+        Command::Query(args) => block_on(query::run(&args))?,
+        Command::Channels(args) => block_on(settings::channels::run(args))?,
+        Command::Targets(args) => block_on(settings::targets::run(args))?,
+        Command::Retention(args) => block_on(settings::retention::run(&args))?,
+        Command::Context(args) => context::run(&args)?,
         Command::Fetch(args) => fetch::run(&args)?,
         Command::Stream(args) => block_on(stream::run(&args))?,
         Command::Consumers(args) => block_on(consumers::run(&args))?,

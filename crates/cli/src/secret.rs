@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use aklight_auth::{ClusterSecrets, ROOT};
 use aklight_cli_support::login::find_secrets;
-use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_cli_support::output::OutputArgs;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 
@@ -35,6 +35,8 @@ const COPY_INSTRUCTIONS: &str =
 pub struct SecretArgs {
     #[command(subcommand)]
     command: SecretCommand,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -100,7 +102,12 @@ pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
             lines.join("\n")
         }
     };
-    Ok(Output::new(&OutputArgs { output: Format::Table }).line(output.trim_end())?)
+    let field = match args.command {
+        SecretCommand::Ca(_) => "ca",
+        SecretCommand::RootKey(_) => "key",
+        _ => "done",
+    };
+    args.output.print(&serde_json::json!({ field: output }), output.trim_end())
 }
 
 impl SecretFileArgs {

@@ -9,10 +9,14 @@ use aklight_app::settings::parse_size_limit;
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_common::{Offset, PartitionId, Pattern};
-use aklight_protocol::api::{CleanupPolicy, NewStream, StreamPartitionView, StreamView};
+use aklight_protocol::api::{
+    CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamView,
+};
 use bytesize::ByteSize;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value, json};
+
+use crate::confirmation::ConfirmationArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,8 +54,10 @@ enum StreamCommand {
     /// List the streams
     List(AdminArgs),
     /// Create a stream, which stores the new records of some topics
+    #[command(visible_alias = "create")]
     Add(AddArgs),
     /// Show the settings and the partitions of a stream
+    #[command(visible_alias = "describe")]
     Show(NameArgs),
     /// Change the settings of a stream, or add partitions
     Set(SetArgs),
@@ -60,7 +66,12 @@ enum StreamCommand {
     DeleteRecords(DeleteRecordsArgs),
     /// Delete a stream with its records
     #[command(visible_alias = "delete")]
-    Remove(NameArgs),
+    Remove {
+        #[command(flatten)]
+        stream: NameArgs,
+        #[command(flatten)]
+        confirmation: ConfirmationArgs,
+    },
 }
 
 /// The arguments of a subcommand that needs only the name of a stream.
@@ -115,12 +126,14 @@ struct DeleteRecordsArgs {
     /// Delete only the records before this offset
     #[arg(long, value_name = "OFFSET", requires = "partition")]
     before: Option<u64>,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
 }
 
 /// The flags of the settings. Each is parsed into its value in a JSON merge patch.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Settings (the value 'default' restores the default)")]
-struct SettingsArgs {
+pub struct SettingsArgs {
     /// How long records are kept, as in 1d; 0 for no limit. By default the broker's --retention
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retention: Option<Value>,
@@ -146,7 +159,7 @@ struct SettingsArgs {
     max_compaction_lag: Option<Value>,
 }
 
-fn parse_duration(text: &str) -> Result<Value, String> {
+pub fn parse_duration(text: &str) -> Result<Value, String> {
     if text == DEFAULT {
         return Ok(Value::Null);
     }
@@ -157,7 +170,7 @@ fn parse_duration(text: &str) -> Result<Value, String> {
     ms.map(Value::from).ok_or_else(|| "write a whole number of milliseconds, below 2^64".to_owned())
 }
 
-fn parse_size(text: &str) -> Result<Value, String> {
+pub fn parse_size(text: &str) -> Result<Value, String> {
     if text == DEFAULT { Ok(Value::Null) } else { Ok(parse_size_limit(text)?.0.into()) }
 }
 
@@ -170,6 +183,12 @@ fn parse_cleanup(text: &str) -> Result<Value, String> {
 }
 
 impl SettingsArgs {
+    pub fn for_new_stream(&self) -> serde_json::Result<StreamSettings> {
+        let mut settings = self.to_patch();
+        settings.retain(|_, value| !value.is_null());
+        serde_json::from_value(settings.into())
+    }
+
     fn to_patch(&self) -> Map<String, Value> {
         let fields = [
             ("retention_ms", &self.retention),
@@ -197,25 +216,48 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
         }
         Some(StreamCommand::Set(args)) => set(args).await,
         Some(StreamCommand::DeleteRecords(args)) => delete_records(args).await,
-        Some(StreamCommand::Remove(NameArgs { name, common })) => {
+        Some(StreamCommand::Remove {
+            stream: stream @ NameArgs { name, common },
+            confirmation,
+        }) => {
+            let prompt = async {
+                Ok(format!(
+                    "Delete the stream {name} with {}?",
+                    stream.count_records(None, None).await?
+                ))
+            };
+            confirmation.ask(prompt).await?;
             common.http.any_broker().call(|admin| admin.delete_stream(name)).await?;
-            let text = format!("The stream {name} is deleted.");
-            common.output.print(&json!({ "done": text }), &text)
+            common.output.done(&format!("The stream {name} is deleted."))
         }
+    }
+}
+
+impl NameArgs {
+    /// Describes how many records a deletion would remove. Offsets overstate that, because compaction leaves gaps.
+    async fn count_records(
+        &self,
+        partition: Option<u32>,
+        before: Option<u64>,
+    ) -> anyhow::Result<String> {
+        let view = self.common.http.any_broker().call(|admin| admin.stream(&self.name)).await?;
+        let partitions = view.partitions.iter().filter(|it| partition.is_none_or(|id| id == it.id));
+        let count: u64 = partitions
+            .map(|it| it.end.min(before.unwrap_or(u64::MAX)).saturating_sub(it.start))
+            .sum();
+        Ok(format!("up to {count} records"))
     }
 }
 
 async fn add(args: &AddArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = &args.stream;
-    let mut settings = args.settings.to_patch();
-    settings.retain(|_, value| !value.is_null());
     let new = NewStream {
         name: name.clone(),
         topics: args.patterns.iter().map(ToString::to_string).collect(),
         partitions: args.partitions,
         replicas: args.replicas,
         mqtt_partition_levels: args.mqtt_partition_levels,
-        settings: serde_json::from_value(Value::Object(settings))?,
+        settings: args.settings.for_new_stream()?,
     };
     let view = common.http.any_broker().call(|admin| admin.create_stream(&new)).await?;
     common.output.print(&json!(view), &format!("The stream {name} is created."))
@@ -233,6 +275,8 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
 
 async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = &args.stream;
+    let count = args.stream.count_records(args.partition, args.before);
+    args.confirmation.ask(async { Ok(format!("Delete {} of {name}?", count.await?)) }).await?;
     let (partition, before) = (args.partition.map(PartitionId), args.before.map(Offset));
     let view = common
         .http
@@ -295,7 +339,7 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
 }
 
 /// Returns the name and the value of each setting that has an effect on the stream.
-fn describe(view: &StreamView) -> Vec<(&str, String)> {
+pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
     let StreamView { settings, effective, .. } = view;
     let marked = |value: String, given: Option<u64>| {
         if given.is_some() { value } else { format!("{value} (default)") }

@@ -11,7 +11,8 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::{
-    AdminArgs, NameArgs, PermissionArgs, SetAccountArgs, collection_path, list, remove, set,
+    AdminArgs, NameArgs, PermissionArgs, RemoveArgs, SetAccountArgs, collection_path, list, remove,
+    set,
 };
 
 const EXAMPLES: &str = "\
@@ -47,7 +48,7 @@ enum KeysCommand {
     /// Give a key a new secret, and print it as ID.SECRET; the old one is refused at once
     Renew(KeyArgs),
     /// Delete a key, and close its connections; the built-in keys producer and consumer cannot be deleted
-    Remove(NameArgs),
+    Remove(RemoveArgs),
 }
 
 #[derive(Debug, Args)]

@@ -19,6 +19,8 @@ use anyhow::Context;
 use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
 
+use crate::confirmation::ConfirmationArgs;
+
 /// The arguments of a subcommand that needs only the name of an account.
 #[derive(Debug, Args)]
 struct NameArgs {
@@ -27,6 +29,15 @@ struct NameArgs {
     name: String,
     #[command(flatten)]
     common: AdminArgs,
+}
+
+/// The arguments of `users remove` and `keys remove`.
+#[derive(Debug, Args)]
+struct RemoveArgs {
+    #[command(flatten)]
+    account: NameArgs,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
 }
 
 /// The flags that set permissions and limits.
@@ -176,7 +187,11 @@ async fn set(
     print_table(&account.common, kind, std::slice::from_ref(&changed), &changed)
 }
 
-async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
+async fn remove(
+    kind: AccountKind,
+    RemoveArgs { account: args, confirmation }: &RemoveArgs,
+) -> anyhow::Result<()> {
+    confirmation.ask(async { Ok(format!("Delete the {} {}?", kind.name(), args.name)) }).await?;
     let response =
         args.common.http.any_broker().mutate(Method::DELETE, &args.path(kind), None).await?;
     args.common.output.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))

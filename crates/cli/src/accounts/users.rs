@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::{
-    AdminArgs, NameArgs, PermissionArgs, SetAccountArgs, format_permissions, list, parse_name,
-    password, remove, set,
+    AdminArgs, NameArgs, PermissionArgs, RemoveArgs, SetAccountArgs, format_permissions, list,
+    parse_name, password, remove, set,
 };
 use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
 
@@ -44,7 +44,7 @@ enum UsersCommand {
     /// Set a user's password, from the terminal or the first line of standard input; this ends the user's sessions
     Password(NameArgs),
     /// Delete a user, and end the user's sessions
-    Remove(NameArgs),
+    Remove(RemoveArgs),
     /// List the browsers that are logged in
     Sessions(AdminArgs),
     /// End all sessions of a user, or one session

@@ -10,7 +10,7 @@ use aklight_app::format::format_time;
 use aklight_app::settings::nearest;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{ConsumerStatus, fetch_consumers};
-use aklight_cli_support::output::{printable, printable_str};
+use aklight_cli_support::output::{OutputArgs, printable, printable_str};
 use aklight_client::{Client, ErrorCode};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Pattern, Topic};
@@ -37,6 +37,8 @@ pub struct ActionArgs {
     by: String,
     #[command(flatten)]
     brokers: BrokerListArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -118,8 +120,7 @@ async fn submit(
         ALL_RULES => "every rule".to_owned(),
         rule => format!("the rule {rule}"),
     };
-    anstream::println!("{confirmation}: {rule} for {pattern}");
-    Ok(())
+    args.output.done(&format!("{confirmation}: {rule} for {pattern}"))
 }
 
 /// Returns the pattern for the topics or the container that the user named. Fails if they do not exist.

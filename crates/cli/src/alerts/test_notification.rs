@@ -96,7 +96,7 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     } else if rows.is_empty() {
         is_success = false;
         anstream::eprintln!(
-            "The consumer only prints alerts: to get notifications, set AKLIGHT_WEBHOOK_URL, AKLIGHT_SMTP_… or TWILIO_…, and restart the consumer"
+            "The consumer only prints alerts: to get notifications, add a channel in the web UI or with `aklight channels add`"
         );
     }
     Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -26,13 +26,19 @@ use std::process::ExitCode;
 use aklight_app::file_mode;
 use aklight_app::settings::state_dir;
 use aklight_auth::SECRET_FILE;
+use aklight_cli_support::connect::block_on;
 use aklight_cli_support::findings::Findings;
+use aklight_cli_support::output::{Format, OutputArgs};
 use aklight_common::clock::{Clock, SystemClock};
 use anyhow::{Context, bail};
 use clap::Args;
+use indicatif::ProgressBar;
+use serde_json::json;
 
 use self::pack::BackupSummary;
 use self::unpack::RestoreSummary;
+use crate::confirmation::ConfirmationArgs;
+use crate::progress;
 
 /// The file name that stands for standard input or output.
 const STDIO: &str = "-";
@@ -47,6 +53,8 @@ pub struct BackupArgs {
     file: PathBuf,
     #[command(flatten)]
     data: DataDirArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -57,6 +65,10 @@ pub struct RestoreArgs {
     /// Delete the records that the directory holds now, after the backup has been checked
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(flatten)]
     data: DataDirArgs,
 }
@@ -74,14 +86,17 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     file_mode::set_private_umask();
     let dir = &args.data.dir;
-    let summary = if args.file == Path::new(STDIO) {
+    let progress = progress::start("{spinner} {bytes} written  {elapsed}", 0)?;
+    let is_stdout = args.file == Path::new(STDIO);
+    let summary = if is_stdout {
         if io::stdout().is_terminal() {
             bail!("a backup is not text: write it to a file (aklight backup FILE), or into a pipe");
         }
-        pack::pack(dir, BufWriter::new(io::stdout().lock()))?.0
+        pack::pack(dir, progress.wrap_write(BufWriter::new(io::stdout().lock())))?.0
     } else {
-        write_to_file(dir, &args.file)?
+        write_to_file(dir, &args.file, &progress)?
     };
+    progress.finish_and_clear();
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let BackupSummary { logs, bytes } = summary;
     // Printed to standard error, because the backup may go to standard output.
@@ -91,6 +106,10 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     );
     let report = integrity::inspect(dir, &dirs::broker_dirs(dir)?)
         .context("the backup was written, but a restore would refuse it")?;
+    if args.output.output == Format::Json {
+        let json = json!({ "logs": logs, "bytes": bytes, "seconds": seconds, "corruption": report.corruption.json() });
+        if is_stdout { anstream::eprintln!("{json:#}") } else { args.output.print(&json, "")? }
+    }
     let heading = match report.has_corrupt_state {
         true => {
             "The backup was written, but this data was already corrupt. It can be restored only into an empty directory:"
@@ -113,7 +132,7 @@ fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
 }
 
 /// Writes a backup to a file. The file has a temporary name until it is complete and synced to the disk.
-fn write_to_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
+fn write_to_file(dir: &Path, path: &Path, progress: &ProgressBar) -> anyhow::Result<BackupSummary> {
     if path.is_dir() {
         bail!("{0} is a directory: name a file in it, as {0}/aklight.tar.gz", path.display());
     }
@@ -121,12 +140,13 @@ fn write_to_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
     temp_path.push(".unfinished");
     let write_error = || format!("{} cannot be written", path.display());
     let file = File::create(&temp_path).with_context(write_error)?;
-    let written = pack::pack(dir, BufWriter::new(file)).and_then(|(summary, buffer)| {
-        let file = buffer.into_inner().map_err(io::IntoInnerError::into_error);
-        file.and_then(|file| file.sync_all()).with_context(write_error)?;
-        fs::rename(&temp_path, path).with_context(write_error)?;
-        Ok(summary)
-    });
+    let written = pack::pack(dir, progress.wrap_write(BufWriter::new(&file))).and_then(
+        |(summary, mut buffer)| {
+            buffer.flush().and_then(|()| file.sync_all()).with_context(write_error)?;
+            fs::rename(&temp_path, path).with_context(write_error)?;
+            Ok(summary)
+        },
+    );
     if written.is_err() {
         // A failure to remove the unfinished file is ignored, because the error that stopped the backup is
         // reported instead.
@@ -144,9 +164,24 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         let open = File::open(&args.file);
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
-    let RestoreSummary { report, restored_access } = unpack::unpack(file, dir, args.replace)?;
-    let mut out = anstream::stdout();
+    if args.replace {
+        block_on(
+            args.confirmation.ask(async {
+                Ok(format!("Replace all data in {} with the backup?", dir.display()))
+            }),
+        )?;
+    }
+    let progress = progress::start("{spinner} {bytes} read  {elapsed}", 0)?;
+    let RestoreSummary { report, restored_access } =
+        unpack::unpack(progress.wrap_read(file), dir, args.replace)?;
+    progress.finish_and_clear();
     let (records, logs) = (report.records, report.logs);
+    let mut out: Box<dyn Write> = Box::new(anstream::stdout());
+    if args.output.output == Format::Json {
+        let json = json!({ "records": records, "logs": logs, "restored_access": restored_access, "corruption": report.corruption.json() });
+        args.output.print(&json, "")?;
+        out = Box::new(anstream::stderr());
+    }
     writeln!(
         out,
         "restored {records} records in {logs} logs to {}: start AKLight again",

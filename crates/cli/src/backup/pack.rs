@@ -82,7 +82,9 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
     let archive = Builder::new(GzEncoder::new(writer, Compression::fast()));
     let mut backup = BackupWriter { dir, archive, summary: BackupSummary::default() };
     // Consumer offsets are copied before the logs, so that no offset lies past the end of a log.
-    backup.add_dir(Path::new(OFFSETS_DIR), |_| true)?;
+    backup.add_dir(Path::new(OFFSETS_DIR), |name| {
+        !name.contains(aklight_consumer::CHANNELS_SUFFIX)
+    })?;
     for broker in brokers {
         backup.add_broker(&broker)?;
     }

@@ -222,7 +222,13 @@ fn move_all(
         let is_replaced = |name: &str| {
             !is_broker
                 || data_dir::is_expected_entry(name)
-                    && !matches!(name, "lock" | "lost+found" | aklight_auth::SECRET_FILE)
+                    && !matches!(
+                        name,
+                        "lock"
+                            | "lost+found"
+                            | aklight_auth::SECRET_FILE
+                            | aklight_auth::SETTINGS_SECRET_FILE
+                    )
         };
         for name in entry_names(&target)?.into_iter().filter(|name| is_replaced(name)) {
             move_file(target.join(&name), old_dir.join(&name))?;

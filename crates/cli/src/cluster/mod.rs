@@ -5,10 +5,12 @@
 
 mod status;
 
-use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::http::AdminArgs;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use status::StatusArgs;
+
+use crate::confirmation::ConfirmationArgs;
 
 /// The arguments of `aklight cluster`. Without a subcommand, it shows the status.
 #[derive(Debug, Args)]
@@ -31,7 +33,7 @@ enum ClusterCommand {
         #[arg(value_name = "ID@HOST:PORT", value_parser = parse_new_member)]
         broker: NewMember,
         #[command(flatten)]
-        http: HttpArgs,
+        common: AdminArgs,
     },
     /// Remove a broker from the cluster permanently; its id is never reused
     Remove {
@@ -39,7 +41,9 @@ enum ClusterCommand {
         #[arg(value_name = "ID", value_parser = parse_broker_id)]
         broker: u64,
         #[command(flatten)]
-        http: HttpArgs,
+        confirmation: ConfirmationArgs,
+        #[command(flatten)]
+        common: AdminArgs,
     },
     /// Replace a dead broker with a new one that has a new id and an empty directory
     Replace {
@@ -50,7 +54,7 @@ enum ClusterCommand {
         #[arg(value_name = "ID@HOST:PORT", value_parser = parse_new_member)]
         broker: NewMember,
         #[command(flatten)]
-        http: HttpArgs,
+        common: AdminArgs,
     },
     /// Make another broker the leader of a partition or of the metadata
     TransferLeader {
@@ -61,7 +65,7 @@ enum ClusterCommand {
         #[arg(value_name = "ID", value_parser = parse_broker_id)]
         to: u64,
         #[command(flatten)]
-        http: HttpArgs,
+        common: AdminArgs,
     },
 }
 
@@ -73,26 +77,27 @@ struct NewMember {
 }
 
 pub async fn run(args: &ClusterArgs) -> anyhow::Result<()> {
-    let (path, request, http) = match &args.command {
+    let (path, request, common) = match &args.command {
         None => return status::run(&args.status).await,
         Some(ClusterCommand::Status(args)) => return status::run(args).await,
-        Some(ClusterCommand::Add { broker, http }) => {
-            ("/cluster/add", json!({ "id": broker.id, "peer": broker.peer }), http)
+        Some(ClusterCommand::Add { broker, common }) => {
+            ("/cluster/add", json!({ "id": broker.id, "peer": broker.peer }), common)
         }
-        Some(ClusterCommand::Remove { broker, http }) => {
-            ("/cluster/remove", json!({ "id": broker }), http)
+        Some(ClusterCommand::Remove { broker, confirmation, common }) => {
+            confirmation
+                .ask(async { Ok(format!("Remove broker {broker} and its replicas permanently?")) })
+                .await?;
+            ("/cluster/remove", json!({ "id": broker }), common)
         }
-        Some(ClusterCommand::Replace { dead, broker, http }) => {
+        Some(ClusterCommand::Replace { dead, broker, common }) => {
             let request = json!({ "dead": dead, "id": broker.id, "peer": broker.peer });
-            ("/cluster/replace", request, http)
+            ("/cluster/replace", request, common)
         }
-        Some(ClusterCommand::TransferLeader { group, to, http }) => {
-            ("/cluster/transfer-leader", json!({ "group": group, "to": to }), http)
+        Some(ClusterCommand::TransferLeader { group, to, common }) => {
+            ("/cluster/transfer-leader", json!({ "group": group, "to": to }), common)
         }
     };
-    let result = http.any_broker().post(path, &request).await?;
-    anstream::println!("{result}");
-    Ok(())
+    common.output.done(&common.http.any_broker().post(path, &request).await?)
 }
 
 /// Parses a broker id, written as `2` or as `broker2`. The second form is the broker's name in containers and in

@@ -1,10 +1,8 @@
 //! `aklight doctor`: checks everything that alerts depend on, and suggests fixes.
 //!
-//! The command queries a broker and evaluates the responses ([`findings`]). If no broker responds, it checks what may
+//! The command asks a broker for its findings. If no broker responds, it checks what may
 //! prevent a broker from starting on this host. Exit codes: 0 if there is no problem, 1 if there is one.
 
-mod findings;
-mod history;
 mod readiness;
 
 use std::path::{Path, PathBuf};
@@ -15,13 +13,12 @@ use aklight_app::settings::state_dir;
 use aklight_cli_support::connect::{block_on, is_listening};
 use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
-use aklight_cli_support::output::OutputArgs;
+use aklight_cli_support::output::{OutputArgs, printable};
 use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_protocol::api::{DiagnosticsView, Finding, FindingLevel};
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
-use serde_json::{Value, json};
-
-use self::findings::{Diagnostics, Finding, FindingLevel, examine, is_consumer_starting};
+use serde_json::json;
 
 /// How many seconds the command waits for a consumer that has just started to evaluate its first record. A consumer
 /// reports its status every four seconds.
@@ -45,16 +42,7 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     let findings = block_on(async {
         let mut http = args.http.any_broker();
         Ok(match collect(&mut http).await {
-            Ok(diagnostics) => {
-                let readiness_findings =
-                    readiness::check(&diagnostics.cluster, http.address()).await;
-                [
-                    readiness_findings,
-                    examine(&diagnostics, env!("CARGO_PKG_VERSION")),
-                    history::check(&mut http).await,
-                ]
-                .concat()
-            }
+            Ok(findings) => findings,
             Err(error) if login::is_login_error(&error) => {
                 vec![
                     Finding::problem("login", format!("{error:#}")),
@@ -66,36 +54,35 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     })?;
     let is_success = findings.iter().all(|finding| finding.level != FindingLevel::Problem);
     let line = |Finding { level, subject, text }: &Finding| {
-        format!("{:<8} {subject:<10} {text}", level.label())
+        let label = match level {
+            FindingLevel::Ok => "ok",
+            FindingLevel::Note => "note",
+            FindingLevel::Problem => "PROBLEM",
+        };
+        printable(format!("{label:<8} {subject:<10} {text}").as_bytes())
     };
     let lines: Vec<_> = findings.iter().map(line).collect();
     args.output.print(&json!(findings), &lines.join("\n"))?;
     Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn collect(http: &mut HttpSession) -> anyhow::Result<Diagnostics> {
+async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
     let cluster = serde_json::from_value(http.get("/cluster").await?)?;
-    let current_user = http.get("/auth/me").await.unwrap_or_default();
+    let mut view = fetch_diagnostics(http).await?;
     for _ in 0..CONSUMER_START_SECONDS {
-        if !is_consumer_starting(&http.get("/api/last?match=consumers/%2B").await?) {
+        if !view.is_consumer_starting {
             break;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
+        view = fetch_diagnostics(http).await?;
     }
-    let requested_ms = SystemClock::new().wall_ms();
-    let mut last = async |pattern: &str| -> anyhow::Result<Value> {
-        http.get(&format!("/api/last?match={pattern}")).await
-    };
-    Ok(Diagnostics {
-        cluster,
-        current_user,
-        requested_ms,
-        usage: last("metrics/docker/%2B/cost").await?,
-        host_infos: last("info/docker/%2B").await?,
-        disks: last("metrics/docker/%2B/disk|metrics/docker/%2B/disk/fs/%2B").await?,
-        consumers: last("consumers/%2B").await?,
-        deliveries: last("deliveries/%2B/%2B").await?,
-    })
+    Ok([readiness::check_other_brokers(&cluster).await, view.findings].concat())
+}
+
+async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<DiagnosticsView> {
+    let (now_ms, version) = (SystemClock::new().wall_ms(), env!("CARGO_PKG_VERSION"));
+    let path = format!("/api/diagnostics?client_ms={now_ms}&client_version={version}");
+    Ok(serde_json::from_value(http.get(&path).await?)?)
 }
 
 /// Returns findings about why no broker responds.

@@ -3,21 +3,19 @@
 use std::time::Duration;
 
 use aklight_cli_support::output::printable;
-use aklight_protocol::api::{BrokerState, ClusterView};
+use aklight_protocol::api::{BrokerState, ClusterView, Finding};
 use reqwest::{Client, StatusCode};
-
-use super::findings::Finding;
 
 /// How long a broker may take to respond. A healthy one responds at once.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns a finding for each reason why a live broker of `cluster` is not ready. `address` is the HTTP address at
-/// which `cluster` was received. The other brokers are contacted at the addresses that they advertise.
-pub async fn check(cluster: &ClusterView, address: &str) -> Vec<Finding> {
+/// Returns a finding for each reason why a live broker of `cluster` is not ready, except the broker that has reported
+/// `cluster`, which checks itself. The brokers are contacted at the addresses that they advertise.
+pub async fn check_other_brokers(cluster: &ClusterView) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for broker in cluster.brokers.iter().filter(|broker| broker.state == BrokerState::Alive) {
-        let id = broker.id;
-        let address = if id == cluster.reported_by { address } else { &broker.http };
+    let others = cluster.brokers.iter().filter(|broker| broker.id != cluster.reported_by);
+    for broker in others.filter(|broker| broker.state == BrokerState::Alive) {
+        let (id, address) = (broker.id, &broker.http);
         match fetch_reasons(address).await {
             Ok(reasons) => findings.extend(reasons.iter().map(|reason| {
                 Finding::problem("writes", format!("broker {id}: {reason}; see the broker's log"))

@@ -23,7 +23,7 @@ use aklight_cli_support::output::{
 };
 use aklight_client::job_journal::JournalError;
 use aklight_protocol::jobs::{
-    Computation, Job, JobAction, JobState, JobStatus, OutputTarget, check_name, unretried,
+    Job, JobAction, JobState, JobStatus, OutputTarget, check_name, unretried,
 };
 use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, ensure};
@@ -109,12 +109,9 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
                     true => find_by_name(&jobs, name).await?,
                     false => status_from_file(&jobs, Path::new(name)).await?,
                 };
-                let is_unfinished = matches!(status.state, JobState::Failed | JobState::Stopped);
-                ensure!(status.dead > 0 || is_unfinished, "the job {name} has no dead letters");
-                ensure!(
-                    is_unfinished || matches!(status.job.work, Computation::Programs { .. }),
-                    "the dead letters of SQL cannot be processed again: produce corrected records instead"
-                );
+                status
+                    .check_retry()
+                    .map_err(|reason| anyhow::anyhow!("the job {name} {reason}"))?;
                 return submit(&jobs, JobAction::Retry, &status.job, output).await;
             }
             Status { name, .. } => print_status(&jobs, name.as_deref(), output).await?,

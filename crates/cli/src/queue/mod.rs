@@ -7,20 +7,23 @@ mod receive;
 mod send;
 
 use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Output, OutputArgs};
+use aklight_cli_support::output::{Output, OutputArgs, elements, format_local_time, printable_str};
 use aklight_client::Method;
-use aklight_common::queue::{QueueCounts, QueueName, QueueView};
+use aklight_common::queue::{QueueCounts, QueueName, QueueView, header};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+
+use crate::confirmation::ConfirmationArgs;
 
 const EXAMPLES: &str = "\
 Examples:
   aklight queue send jobs 'resize 17.png'
   ls *.png | aklight queue send jobs
   aklight queue receive jobs --wait 10s
-  aklight queue stats
+  aklight queue list
+  aklight queue peek jobs.dead
   aklight queue redrive jobs.dead";
 
 const QUEUES_PATH: &str = "/messages/queues";
@@ -40,14 +43,17 @@ enum QueueCommand {
     Send(send::SendArgs),
     /// Print the next messages, and acknowledge them
     Receive(receive::ReceiveArgs),
-    /// Show how many messages are ready, in flight and done
-    Stats(StatsArgs),
+    /// Show the queues, and how many of their messages are ready, in flight and done
+    #[command(visible_alias = "stats")]
+    List(StatsArgs),
+    /// Show the oldest messages without receiving them
+    Peek(PeekArgs),
     /// Move dead letters back to the queues that they came from
     Redrive(RedriveArgs),
     /// Delete all messages of a queue
-    Purge(NameArgs),
+    Purge(DeleteArgs),
     /// Delete a queue with its messages and settings
-    Delete(NameArgs),
+    Delete(DeleteArgs),
 }
 
 /// The arguments of a subcommand that needs only the name of a queue.
@@ -59,6 +65,26 @@ struct NameArgs {
     http: HttpArgs,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+struct DeleteArgs {
+    #[command(flatten)]
+    name: NameArgs,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
+}
+
+#[derive(Debug, Args)]
+struct PeekArgs {
+    #[command(flatten)]
+    name: NameArgs,
+    /// The maximum number of messages
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100))]
+    max: u32,
+    /// The lowest id to show
+    #[arg(long, value_name = "ID", default_value_t = 0)]
+    from: u64,
 }
 
 #[derive(Debug, Args)]
@@ -99,7 +125,7 @@ struct RedriveArgs {
     /// Move the messages to this queue instead
     #[arg(long, value_name = "QUEUE")]
     to: Option<QueueName>,
-    /// Move only this message. `aklight queue receive --no-ack` prints its id before the dot of the receipt
+    /// Move only this message. `aklight queue peek` prints the ids
     #[arg(long)]
     id: Option<u64>,
 }
@@ -115,13 +141,19 @@ pub async fn run(args: &QueueArgs) -> anyhow::Result<()> {
         QueueCommand::Create(args) => create(args).await,
         QueueCommand::Send(args) => send::run(args).await,
         QueueCommand::Receive(args) => receive::run(args).await,
-        QueueCommand::Stats(args) => stats(args).await,
+        QueueCommand::List(args) => stats(args).await,
+        QueueCommand::Peek(args) => peek(args).await,
         QueueCommand::Redrive(args) => redrive(args).await,
-        QueueCommand::Purge(name) => {
+        QueueCommand::Purge(DeleteArgs { name, confirmation }) => {
+            confirmation.ask(name.prompt("all messages of")).await?;
             let response = name.request(Method::POST, "/purge", Some(&json!({}))).await?;
-            name.output.print(&response, &format!("The messages of {} are deleted.", name.queue))
+            name.output.print(
+                &response,
+                &format!("Messages deleted from {}: {}", name.queue, response["deleted"]),
+            )
         }
-        QueueCommand::Delete(name) => {
+        QueueCommand::Delete(DeleteArgs { name, confirmation }) => {
+            confirmation.ask(name.prompt("the queue")).await?;
             let response = name.request(Method::DELETE, "", None).await?;
             name.output.print(&response, &format!("The queue {} is deleted.", name.queue))
         }
@@ -129,6 +161,12 @@ pub async fn run(args: &QueueArgs) -> anyhow::Result<()> {
 }
 
 impl NameArgs {
+    async fn prompt(&self, what: &str) -> anyhow::Result<String> {
+        let view = self.http.any_broker().get(&format!("{QUEUES_PATH}/{}", self.queue)).await?;
+        let QueueCounts { sent, done, .. } = QueueView::deserialize(view)?.counts;
+        Ok(format!("Delete {what} {} (messages: {})?", self.queue, sent.saturating_sub(done)))
+    }
+
     async fn request(
         &self,
         method: Method,
@@ -182,6 +220,30 @@ async fn redrive(RedriveArgs { name, to, id }: &RedriveArgs) -> anyhow::Result<(
     name.output.print(&response, &text)
 }
 
+async fn peek(PeekArgs { name, max, from }: &PeekArgs) -> anyhow::Result<()> {
+    let path = format!("{QUEUES_PATH}/{}/messages?from={from}&limit={max}", name.queue);
+    let page = name.http.any_broker().get(&path).await?;
+    let row = |message: &Value| {
+        vec![
+            message["id"].to_string(),
+            message["sent_ms"].as_u64().and_then(format_local_time).unwrap_or_default(),
+            message["attempts"].to_string(),
+            printable_str(&message["attributes"][header::REASON]),
+            printable_str(&message["data"]),
+        ]
+    };
+    let rows: Vec<_> = elements(&page["messages"]).iter().map(row).collect();
+    Output::new(&name.output).table(
+        &["ID", "SENT", "ATTEMPTS", "REASON", "DATA"],
+        &rows,
+        &page["messages"],
+    )?;
+    if let Some(next) = page["next"].as_u64() {
+        anstream::eprintln!("There are more messages: add --from {next}");
+    }
+    Ok(())
+}
+
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
     let response = args.http.any_broker().get(QUEUES_PATH).await?;
     let mut views = Vec::<QueueView>::deserialize(&response["queues"])
@@ -189,15 +251,26 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
     if let Some(queue) = &args.queue {
         views.retain(|view| view.name == *queue);
         if views.is_empty() {
-            bail!("there is no queue {queue}: `aklight queue stats` lists all queues");
+            bail!("there is no queue {queue}: `aklight queue list` shows all queues");
         }
     }
     let row = |view: &QueueView| {
-        let QueueCounts { sent, ready, delayed, in_flight, moving, done } = view.counts;
-        let counts = [ready, delayed, in_flight, moving, done, sent].map(|count| count.to_string());
+        let QueueCounts { sent, ready, delayed, in_flight, moving, done, dead_lettered } =
+            view.counts;
+        let counts = [
+            ready,
+            delayed,
+            in_flight,
+            moving,
+            done.saturating_sub(dead_lettered),
+            dead_lettered,
+            sent,
+        ]
+        .map(|count| count.to_string());
         [view.name.to_string()].into_iter().chain(counts).collect()
     };
     let rows: Vec<_> = views.iter().map(row).collect();
-    let header = ["QUEUE", "READY", "DELAYED", "IN FLIGHT", "MOVING", "DONE", "SENT"];
+    let header =
+        ["QUEUE", "READY", "DELAYED", "IN FLIGHT", "MOVING", "DONE", "DEAD-LETTERED", "SENT"];
     Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
 }

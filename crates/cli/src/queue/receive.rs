@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
+use aklight_app::settings::nearest;
 use aklight_cli_support::connect::wait_for_broker;
 use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, printable};
+use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, elements, printable};
 use aklight_client::{QueueClient, QueueMessage};
 use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
 use anyhow::Context;
@@ -42,7 +43,7 @@ pub(super) struct ReceiveArgs {
     output: OutputArgs,
 }
 
-/// Receives and prints the messages. It prints nothing if no message arrives.
+/// Receives and prints the messages. It prints nothing if no message arrives, and fails if there is no such queue.
 pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     let (queue, max, wait_ms) =
         (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);
@@ -56,15 +57,35 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
         let messages = response["messages"]
             .as_array()
             .context("the broker's response contains no messages")?;
+        if messages.is_empty() {
+            check_exists(args).await?;
+        }
         return messages.iter().try_for_each(|message| print(&mut output, message));
     }
     let connect =
         || async { Ok(QueueClient::connect(args.http.brokers.config().await?, queue).await?) };
     let mut client = wait_for_broker(connect).await?;
     let messages = client.receive(max, args.wait, None).await?;
+    if messages.is_empty() {
+        return check_exists(args).await;
+    }
     messages.iter().try_for_each(|message| print(&mut output, &message_json(message)))?;
     let receipts: Vec<_> = messages.iter().map(|message| message.receipt).collect();
     client.ack(&receipts).await.context("the messages may be redelivered")
+}
+
+/// Fails if the broker says that the queue does not exist. Its HTTP port need not be reachable for this command.
+async fn check_exists(args: &ReceiveArgs) -> anyhow::Result<()> {
+    let Ok(response) = args.http.polling().get(super::QUEUES_PATH).await else { return Ok(()) };
+    let names: Vec<_> =
+        elements(&response["queues"]).iter().filter_map(|it| it["name"].as_str()).collect();
+    let queue = args.queue.as_str();
+    let hint = nearest(queue, &names).map_or_else(
+        || "its first message creates it".to_owned(),
+        |name| format!("did you mean {name}?"),
+    );
+    anyhow::ensure!(names.contains(&queue), "there is no queue {queue}: {hint}");
+    Ok(())
 }
 
 /// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.

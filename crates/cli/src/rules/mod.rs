@@ -1,4 +1,4 @@
-//! `aklight rules`: prints the built-in rules, and checks and tests a rule file. `aklight check-rules` is the old
+//! `aklight rules`: manages stored rules, and checks and tests a rule file. `aklight check-rules` is the old
 //! name of `aklight rules check`.
 
 mod replay;
@@ -8,14 +8,20 @@ use std::process::ExitCode;
 
 use aklight_app::format::format_time;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::merge_reader::{self, StartPosition};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::ConnectionPool;
 use aklight_common::Pattern;
 use aklight_consumer::backtest::BacktestAlert;
 use aklight_consumer::notify::render::format_line;
-use clap::{Args, Subcommand};
+use aklight_consumer::rules::DEFAULTS;
+use aklight_protocol::api::SettingKind::Rules;
+use clap::{ArgGroup, Args, Subcommand};
+use serde::Serialize;
 use serde_json::json;
+
+use crate::settings::{self, NameArgs, NewNameArgs};
 
 #[derive(Debug, Args)]
 pub struct RulesArgs {
@@ -25,18 +31,66 @@ pub struct RulesArgs {
 
 #[derive(Debug, Subcommand)]
 enum RulesCommand {
+    /// List the rules that apply: built-in ones, those of files, and stored ones
+    List(AdminArgs),
+    /// Store a rule; consumers apply it within seconds
+    Add(Box<AddArgs>),
+    /// Delete a stored rule; a built-in rule of that name applies again
+    Remove(NameArgs),
     /// Print the built-in rules, with an explanation of everything that a rule can contain
-    Defaults,
+    Defaults(OutputArgs),
     /// Check a rule file
     Check(CheckRulesArgs),
     /// Show when the rules of a file would have fired on stored records; no notifications are sent
     Test(BacktestArgs),
 }
 
+/// The flags have the names of the keys in a rule file.
+#[derive(Debug, Args, Serialize)]
+#[command(group = ArgGroup::new("condition").required(true).args(["fire", "absent", "expr", "disabled"]))]
+struct AddArgs {
+    #[command(flatten)]
+    #[serde(skip)]
+    name: NewNameArgs,
+    /// The topics to check: + stands for one level, # for all below
+    #[arg(long, value_name = "PATTERN")]
+    r#match: Option<String>,
+    /// The field of a record to compare; value by default
+    #[arg(long)]
+    field: Option<String>,
+    /// The condition that fires the alert, as in '> 80'
+    #[arg(long, value_name = "CONDITION")]
+    fire: Option<String>,
+    /// The condition that ends it; by default the opposite of --fire
+    #[arg(long, value_name = "CONDITION")]
+    clear: Option<String>,
+    /// Fire when a topic gets no record for this long
+    #[arg(long, value_name = "DURATION")]
+    absent: Option<String>,
+    /// Fire for each series that this PromQL expression returns
+    #[arg(long, value_name = "PROMQL")]
+    expr: Option<String>,
+    /// How long the condition must hold
+    #[arg(long, value_name = "DURATION")]
+    r#for: Option<String>,
+    /// info, warning or critical; warning by default
+    #[arg(long)]
+    severity: Option<String>,
+    /// The text of the notification
+    #[arg(long, value_name = "TEXT")]
+    summary: Option<String>,
+    /// Turn off the built-in rule, or the rule of a file, that has this name
+    #[arg(long)]
+    #[serde(skip)]
+    disabled: bool,
+}
+
 #[derive(Debug, Args)]
 pub struct CheckRulesArgs {
     /// The rule file, or a directory of rule files
-    pub file: PathBuf,
+    file: PathBuf,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -58,13 +112,38 @@ pub struct BacktestArgs {
 
 pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
-        RulesCommand::Defaults => {
-            anstream::print!("{}", aklight_consumer::rules::DEFAULTS);
-            Ok(ExitCode::SUCCESS)
+        RulesCommand::List(args) => block_on(settings::list(args, Rules))?,
+        RulesCommand::Add(args) => {
+            let mut fields = json!(args);
+            fields["enabled"] = json!(args.disabled.then_some(false));
+            block_on(args.name.add(Rules, &fields))?;
         }
-        RulesCommand::Check(args) => aklight_consumer::check_rules(&args.file),
-        RulesCommand::Test(args) => run_backtest(args),
+        RulesCommand::Remove(name) => block_on(name.remove(Rules))?,
+        RulesCommand::Defaults(output) => {
+            output.print(&toml::from_str(DEFAULTS)?, DEFAULTS.trim_end())?;
+        }
+        RulesCommand::Check(args) => return check(args),
+        RulesCommand::Test(args) => return run_backtest(args),
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub fn check(CheckRulesArgs { file, output }: &CheckRulesArgs) -> anyhow::Result<ExitCode> {
+    match aklight_consumer::check_rules(file)? {
+        Ok(count) => {
+            let text = format!(
+                "{}: no errors; {count} rules, including the built-in ones",
+                file.display()
+            );
+            output.print(&json!({ "rules": count, "errors": [] }), &text)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        Err(errors) if output.output == Format::Json => {
+            output.print(&json!({ "errors": errors.lines().collect::<Vec<_>>() }), "")?;
+        }
+        Err(errors) => anstream::eprintln!("{errors}"),
+    }
+    Ok(ExitCode::FAILURE)
 }
 
 fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {

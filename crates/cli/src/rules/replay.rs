@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
-use aklight_client::{Client, ConnectionPool, HistoryRequest, QuerySample};
+use aklight_client::{Client, ConnectionPool, HistoryRequest};
 use aklight_common::{PartitionOffsets, Pattern, Topic, series};
 use aklight_consumer::backtest::{Backtest, BacktestAlert};
 use aklight_consumer::rules::RuleSet;
@@ -63,8 +63,12 @@ pub async fn replay(
     let patterns = row_patterns(&rules, scope)?;
     // Users' topics may have texts and nested fields that only the log keeps, so rows are used only before its records.
     let mut first_in_log = HashMap::<Topic, u64>::new();
-    let windows = days.iter().flat_map(|day| split(day, WINDOW_MS)).map(Some);
-    for window in windows.chain([None]) {
+    let windows: Vec<_> = days.iter().flat_map(|day| split(day, WINDOW_MS)).map(Some).collect();
+    let length = windows.len() + 1 + rules.groups.iter().map(|it| it.rules.len()).sum::<usize>();
+    let progress =
+        crate::progress::start("{spinner} {bar:30} {percent}%  {elapsed}", length as u64)?;
+    for window in windows.into_iter().chain([None]) {
+        progress.inc(1);
         let mut records = Vec::new();
         while let Some((at_ms, message)) =
             next.take_if(|(ms, _)| window.as_ref().is_none_or(|it| *ms <= *it.end()))
@@ -105,6 +109,7 @@ pub async fn replay(
     for (group, rule) in
         rules.groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)))
     {
+        progress.inc(1);
         match replay_query(pool, &rules, group, rule, &times).await {
             Ok(alerts) => report.alerts.extend(alerts),
             Err(error) => report
@@ -171,19 +176,13 @@ async fn replay_query(
         &(times.start().next_multiple_of(step_ms)..=*times.end()),
         step_ms.saturating_mul(STEPS_PER_QUERY),
     ) {
-        let mut by_time = BTreeMap::<u64, Vec<QuerySample>>::new();
-        for sample in pool.query(&rule.definition.expr, part.clone(), step_ms).await? {
-            by_time.entry(sample.ms).or_default().push(sample);
-        }
-        for at_ms in split(&part, step_ms).map(|step| *step.start()) {
-            let evaluation =
-                rule.evaluate(group, at_ms, &by_time.remove(&at_ms).unwrap_or_default());
-            alerts.extend(
-                evaluation
-                    .and_then(|it| backtest.process_evaluation(&it))
-                    .map_err(|error| anyhow!(error))?,
-            );
-        }
+        let samples = pool.query(&rule.definition.expr, part.clone(), step_ms).await?;
+        let times = split(&part, step_ms).map(|step| *step.start());
+        alerts.extend(
+            backtest
+                .process_results((group, rule), times, samples)
+                .map_err(|error| anyhow!(error))?,
+        );
     }
     Ok(alerts)
 }

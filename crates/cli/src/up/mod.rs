@@ -120,6 +120,10 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let mut services = core_services(args, &layout, &rules);
     services.extend(job_services(args, &layout)?);
     add_log_flags(&mut services, log);
+    let settings_secret = path_arg(&args.dir.join(aklight_auth::SETTINGS_SECRET_FILE));
+    for broker in services.iter_mut().filter(|service| service.stage == STAGE_BROKERS) {
+        broker.add_args([format!("--settings-secret-file={settings_secret}")]);
+    }
     let secret_file = args.dir.join(SECRET_FILE);
     if args.require_auth {
         ClusterSecrets::read_or_create(&secret_file)?;

@@ -105,6 +105,7 @@ impl ServeArgs {
             tls_key,
             public_url,
             max_logins,
+            settings_secret_file: _,
         } = &self.security;
         let file =
             |flag: &str, path: Option<&PathBuf>| Some(format!("--{flag}={}", path_arg(path?)));
@@ -161,7 +162,8 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     add_auth_flags(&mut services, keys.as_ref());
     add_log_flags(&mut services, log);
     let mut supervisor = Supervisor::new(services, layout, keys, &args.dir)?;
-    supervisor.keeps_consumer = has_channel();
+    supervisor.keeps_consumer =
+        has_channel() || aklight_consumer::has_stored_channel(offsets.as_ref(), "consumer1");
     supervisor.reloads_on_hangup = true;
     supervisor.run()
 }

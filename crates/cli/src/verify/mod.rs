@@ -36,10 +36,12 @@ pub struct VerifyArgs {
 pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     let mut findings = Findings::default();
+    let progress = crate::progress::start("{spinner} verifying  {elapsed}", 0)?;
     let (counts, summary) = match &args.brokers {
         Some(AddressList(brokers)) => verify_brokers(brokers, &args.login, &mut findings)?,
         None => verify_dirs(&args.dirs, &mut findings)?,
     };
+    drop(progress);
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let mut report = findings.json();
     report["checked"] = counts;

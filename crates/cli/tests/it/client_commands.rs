@@ -31,7 +31,7 @@ fn produced_records_can_be_fetched_and_listed() {
         assert!(payloads.iter().any(|p| p == payload), "{output}");
     }
     let one = stdout_of(&["fetch", "a/b", "--max=1", &flag]);
-    assert!(one.starts_with("p0@0") && one.contains("one|1"), "{one}");
+    assert!(one.starts_with("20") && one.contains("  p0@0 ") && one.contains("one|1"), "{one}");
 
     let topics = stdout_of(&["topics", "a/#", &flag]);
     assert!(topics.starts_with("TOPIC  RECORDS\n") && topics.contains("a/c    2"), "{topics}");
@@ -174,10 +174,10 @@ fn messages_are_sent_received_counted_and_moved() {
     assert_eq!(queue(&["receive", "jobs"]), "");
 
     let counts =
-        || queue(&["stats", "jobs"]).split_whitespace().skip(8).collect::<Vec<_>>().join(" ");
-    wait_until("all but the delayed message are done", || counts() == "jobs 0 1 0 0 4 5");
-    queue(&["purge", "jobs"]);
-    assert_eq!(counts(), "jobs 0 0 0 0 5 5");
+        || queue(&["stats", "jobs"]).split_whitespace().skip(9).collect::<Vec<_>>().join(" ");
+    wait_until("all but the delayed message are done", || counts() == "jobs 0 1 0 0 3 1 5");
+    assert_eq!(queue(&["purge", "jobs"]), "Messages deleted from jobs: 1\n");
+    assert_eq!(counts(), "jobs 0 0 0 0 4 1 5");
     queue(&["delete", "jobs"]);
     assert_eq!(run(&["queue", "stats", "jobs", flag]).status.code(), Some(1));
 }

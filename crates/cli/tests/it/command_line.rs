@@ -7,15 +7,19 @@ use std::process::Stdio;
 
 use crate::support::{aklight, run, temp_dir, unused_address};
 
-const COMMANDS: [&str; 28] = [
+const COMMANDS: [&str; 34] = [
     "serve",
     "up",
     "broker",
     "producer",
     "consumer",
     "top",
+    "hosts",
+    "query",
     "alerts",
     "rules",
+    "channels",
+    "targets",
     "forget",
     "topics",
     "produce",
@@ -28,6 +32,8 @@ const COMMANDS: [&str; 28] = [
     "sql",
     "job",
     "cluster",
+    "context",
+    "retention",
     "users",
     "keys",
     "secret",

@@ -347,9 +347,9 @@ fn no_process_outlives_up() {
     let mut processes: Vec<u32> = children(up.child.id()).iter().map(|(pid, _)| *pid).collect();
     let collectors: Vec<u32> =
         processes.iter().flat_map(|pid| children(*pid)).map(|(pid, _)| pid).collect();
-    // Each producer has three child processes that take measurements. The first producer has a fourth one,
+    // Each producer has five child processes that take measurements. The first producer has a sixth one,
     // which watches containers.
-    assert_eq!((processes.len(), collectors.len()), (6, 7));
+    assert_eq!((processes.len(), collectors.len()), (6, 11));
     processes.extend(collectors);
     up.signal(Signal::SIGKILL);
     wait_until("all children have exited", || processes.iter().all(|pid| !is_alive(*pid)));

@@ -141,7 +141,10 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
         wait_until(rule, || was_notified(&format!("] {rule}: ")));
     }
     assert!(was_notified("home/fridge: temperature is 14.5") && !was_notified("old-total"));
-    assert!(was_notified(r#""link": "http://mon.lan:8080/#/alerts""#), "{notifications:?}");
+    assert!(
+        was_notified(r#""link": "http://mon.lan:8080/#/alerts/of/scrape/metrics/series/"#),
+        "{notifications:?}"
+    );
 
     // As in Prometheus, `increase` extrapolates beyond the last sample by up to 1.1 intervals.
     for (counter, expected) in [("errors", 3.0..=6.3), ("faults", 3.0..=6.3), ("old", 0.0..=0.0)] {

@@ -41,6 +41,7 @@ impl TestConsumer {
             dead_letter_file: DeadLetterFile::new(Path::new("/nonexistent")),
             console: Console::new(Box::new(std::io::sink()), OutputFormat::Text, false),
             notifiers: vec![NotifierHandle {
+                name: "email".to_owned(),
                 channel: Channel::Email,
                 destinations,
                 requests: commands_tx,
@@ -58,6 +59,7 @@ impl TestConsumer {
         self.offset += 1;
         let message = Message {
             attributes: Default::default(),
+            time_ms: None,
             topic: Topic::new(topic).expect(topic),
             offset: Offset(self.offset),
             partition: PartitionId(0),

@@ -1,0 +1,129 @@
+//! `aklight channels`: manages and tests notification channels.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use aklight_cli_support::http::AdminArgs;
+use aklight_cli_support::output::{Output, elements, printable_str};
+use aklight_client::Method;
+use aklight_protocol::api::ChannelSetting;
+use aklight_protocol::api::SettingKind::Channels;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::{NameArgs, NewNameArgs, list, read_secret};
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight channels add phone --type webhook --url https://ntfy.sh/YOUR-SECRET-TOPIC
+  aklight channels add mail --type email --server smtps://mail.example.org --from aklight@example.org \\
+      --to ada@example.org --username aklight --password-file password.txt
+  aklight channels test phone";
+
+/// The broker waits up to 23 seconds for the result of a test.
+const TEST_WAIT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ChannelsArgs {
+    #[command(subcommand)]
+    command: ChannelsCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ChannelsCommand {
+    /// List the channels, without their secrets
+    List(AdminArgs),
+    /// Add a channel; consumers use it within seconds
+    Add(Box<AddArgs>),
+    /// Send a test notification through a channel
+    Test(NameArgs),
+    /// Delete a channel
+    Remove(NameArgs),
+}
+
+#[derive(Debug, Args)]
+struct AddArgs {
+    #[command(flatten)]
+    name: NewNameArgs,
+    /// The kind of channel
+    #[arg(long, value_parser = ["webhook", "email", "whatsapp"])]
+    r#type: String,
+    /// Webhook: the URL
+    #[arg(long, env = "AKLIGHT_CHANNEL_URL", hide_env_values = true)]
+    url: Option<String>,
+    /// Webhook: a file that holds the URL; it takes precedence over --url
+    #[arg(long, value_name = "FILE")]
+    url_file: Option<PathBuf>,
+    /// Webhook: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify or json; by default the URL decides
+    #[arg(long)]
+    service: Option<String>,
+    /// E-mail: smtps://host, or smtp://host:587
+    #[arg(long, value_name = "URL")]
+    server: Option<String>,
+    /// E-mail: the user at the mail server
+    #[arg(long)]
+    username: Option<String>,
+    /// E-mail: a file that holds the password
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// WhatsApp: the Twilio account
+    #[arg(long, value_name = "SID")]
+    account_sid: Option<String>,
+    /// WhatsApp: a file that holds the account's token
+    #[arg(long, value_name = "FILE")]
+    auth_token_file: Option<PathBuf>,
+    /// WhatsApp: the approved template to use outside the 24-hour window
+    #[arg(long, value_name = "SID")]
+    content_sid: Option<String>,
+    /// E-mail and WhatsApp: the sender
+    #[arg(long)]
+    from: Option<String>,
+    /// E-mail and WhatsApp: the recipients, separated by commas
+    #[arg(long)]
+    to: Option<String>,
+    /// The address of the web UI for the links in notifications; by default the consumer's --public-url
+    #[arg(long, value_name = "URL")]
+    link_url: Option<String>,
+}
+
+pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
+    match args.command {
+        ChannelsCommand::List(args) => list(&args, Channels).await,
+        ChannelsCommand::Add(args) => {
+            let setting = ChannelSetting {
+                r#type: args.r#type,
+                url: read_secret(args.url_file.as_deref())?.or(args.url),
+                service: args.service,
+                server: args.server,
+                username: args.username,
+                password: read_secret(args.password_file.as_deref())?,
+                account_sid: args.account_sid,
+                auth_token: read_secret(args.auth_token_file.as_deref())?,
+                content_sid: args.content_sid,
+                from: args.from,
+                to: args.to,
+                link_url: args.link_url,
+            };
+            args.name.add(Channels, &json!(setting)).await
+        }
+        ChannelsCommand::Test(NameArgs { name, common }) => {
+            let (http, request) = (common.http.any_broker(), json!({ "channel": name }));
+            let test = http.call(|admin| {
+                admin.mutate_with_wait(Method::POST, "/api/alerts/test", Some(&request), TEST_WAIT)
+            });
+            let result: Value = test.await?;
+            let row = |it: &Value| {
+                ["to", "status", "reason"].map(|field| printable_str(&it[field])).to_vec()
+            };
+            let rows: Vec<_> = elements(&result["deliveries"]).iter().map(row).collect();
+            Output::new(&common.output).table(&["TO", "STATUS", "REASON"], &rows, &result)?;
+            anyhow::ensure!(
+                result["is_success"] == true,
+                "the test notification was not delivered"
+            );
+            Ok(())
+        }
+        ChannelsCommand::Remove(name) => name.remove(Channels).await,
+    }
+}

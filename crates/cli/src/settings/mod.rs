@@ -1,0 +1,95 @@
+//! The commands for stored settings. The broker checks every value, so nothing here repeats that.
+
+pub mod channels;
+pub mod retention;
+pub mod targets;
+
+use std::path::Path;
+
+use aklight_cli_support::http::AdminArgs;
+use aklight_cli_support::output::{Output, printable};
+use aklight_client::Method;
+use aklight_protocol::api::{SettingKind, SettingView};
+use anyhow::Context;
+use clap::Args;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// The arguments that name a setting.
+#[derive(Debug, Args)]
+pub struct NameArgs {
+    /// The name
+    name: String,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// The arguments that name a new setting.
+#[derive(Debug, Args)]
+pub struct NewNameArgs {
+    #[command(flatten)]
+    name: NameArgs,
+    /// Replace a stored setting of this name
+    #[arg(long)]
+    replace: bool,
+}
+
+impl NameArgs {
+    fn path(&self, kind: SettingKind) -> String {
+        let name = form_urlencoded::byte_serialize(self.name.as_bytes()).collect::<String>();
+        format!("/settings/{}/{}", kind.as_str(), name.replace('+', "%20"))
+    }
+
+    /// Deletes the setting.
+    pub async fn remove(&self, kind: SettingKind) -> anyhow::Result<()> {
+        self.common.http.any_broker().mutate(Method::DELETE, &self.path(kind), None).await?;
+        self.common.output.done(&format!("The {} {} is removed.", kind.noun(), self.name))
+    }
+}
+
+impl NewNameArgs {
+    /// Stores the setting. The broker ignores fields that are null.
+    pub async fn add(&self, kind: SettingKind, fields: &Value) -> anyhow::Result<()> {
+        let NameArgs { name, common } = &self.name;
+        let path = self.name.path(kind) + if self.replace { "" } else { "?revision=0" };
+        common.http.any_broker().mutate(Method::PUT, &path, Some(fields)).await?;
+        common.output.done(&format!("The {} {name} is saved.", kind.noun()))
+    }
+}
+
+async fn fetch(args: &AdminArgs, kind: SettingKind) -> anyhow::Result<Vec<SettingView>> {
+    let response = args.http.any_broker().get(&format!("/settings/{}", kind.as_str())).await?;
+    Vec::deserialize(&response["settings"]).context("the broker's response contains no settings")
+}
+
+/// Prints the settings of a kind.
+pub async fn list(args: &AdminArgs, kind: SettingKind) -> anyhow::Result<()> {
+    print(args, &fetch(args, kind).await?)
+}
+
+fn print(args: &AdminArgs, views: &[SettingView]) -> anyhow::Result<()> {
+    let row = |view: &SettingView| {
+        let fields =
+            view.value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+        let fields: Vec<_> = fields.map(|(name, value)| format!("{name}={value}")).collect();
+        let error =
+            view.error.as_ref().map(|error| format!("ERROR: {error}; ")).unwrap_or_default();
+        [&view.name, &view.source, &(error + &fields.join(" "))]
+            .map(|cell| printable(cell.as_bytes()))
+            .to_vec()
+    };
+    let rows: Vec<_> = views.iter().map(row).collect();
+    Ok(Output::new(&args.output).table(&["NAME", "SOURCE", "SETTINGS"], &rows, &json!(views))?)
+}
+
+/// Returns the secret in a file, if one is named.
+#[expect(clippy::disallowed_methods, reason = "reads a file that the user names")]
+fn read_secret(file: Option<&Path>) -> anyhow::Result<Option<String>> {
+    let read = |file: &Path| {
+        let text = std::fs::read_to_string(file)
+            .with_context(|| format!("{} cannot be read", file.display()))?;
+        anyhow::ensure!(!text.trim().is_empty(), "{} is empty", file.display());
+        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    };
+    file.map(read).transpose()
+}

@@ -1,0 +1,102 @@
+//! `aklight retention`: shows the disk use, and changes how long the cluster keeps data.
+
+use std::time::Duration;
+
+use aklight_app::format::format_duration_in_words;
+use aklight_cli_support::http::AdminArgs;
+use aklight_cli_support::output::Output;
+use aklight_client::Method;
+use aklight_protocol::api::{RetentionSetting, SettingKind, StorageView};
+use bytesize::ByteSize;
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::confirmation::ConfirmationArgs;
+use crate::stream::{parse_duration, parse_size};
+
+#[derive(Debug, Args)]
+pub struct RetentionArgs {
+    #[command(subcommand)]
+    command: RetentionCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum RetentionCommand {
+    /// Show the limits, the disk use, and how many days of metrics fit
+    Show(AdminArgs),
+    /// Change limits at all brokers; the value 'default' restores that of a broker's flag
+    Set(Box<SetArgs>),
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args(["metrics", "metrics_size", "records", "records_size"]))]
+struct SetArgs {
+    /// How long the history of metrics is kept, as in 90d
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    metrics: Option<Value>,
+    /// The maximum size of that history at each broker, as in 20GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    metrics_size: Option<Value>,
+    /// How long records are kept, unless their stream has its own retention
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    records: Option<Value>,
+    /// The maximum size of each partition of those streams
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    records_size: Option<Value>,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+pub async fn run(args: &RetentionArgs) -> anyhow::Result<()> {
+    match &args.command {
+        RetentionCommand::Show(args) => show(args).await,
+        RetentionCommand::Set(args) => set(args).await,
+    }
+}
+
+async fn set(args: &SetArgs) -> anyhow::Result<()> {
+    let stored = super::fetch(&args.common, SettingKind::Retention).await?.pop();
+    let (revision, mut fields) =
+        stored.map_or_else(|| (0, json!({})), |it| (it.revision, it.value));
+    let changes = [
+        ("series_ms", &args.metrics),
+        ("series_bytes", &args.metrics_size),
+        ("log_ms", &args.records),
+        ("log_bytes", &args.records_size),
+    ];
+    for (name, value) in
+        changes.into_iter().filter_map(|(name, value)| Some((name, value.clone()?)))
+    {
+        fields[name] = value;
+    }
+    args.confirmation
+        .ask(async { Ok("Data beyond the new limits will be deleted. Continue?".to_owned()) })
+        .await?;
+    let path = format!("/settings/retention/{}?revision={revision}", RetentionSetting::NAME);
+    args.common.http.any_broker().mutate(Method::PUT, &path, Some(&fields)).await?;
+    args.common.output.done("The retention is changed.")
+}
+
+async fn show(args: &AdminArgs) -> anyhow::Result<()> {
+    let view: StorageView =
+        serde_json::from_value(args.http.any_broker().get("/api/storage").await?)?;
+    let age = |ms: Option<u64>| ms.map(|ms| format_duration_in_words(Duration::from_millis(ms)));
+    let size = |bytes: Option<u64>| bytes.map(|bytes| ByteSize(bytes).to_string());
+    let rows = [
+        ("metrics", age(view.retention.series_ms), "unlimited"),
+        ("metrics-size", size(view.retention.series_bytes), "unlimited"),
+        ("records", age(view.retention.log_ms), "unlimited"),
+        ("records-size", size(view.retention.log_bytes), "unlimited"),
+        ("metrics on disk", size(Some(view.series_bytes)), ""),
+        ("records on disk", size(Some(view.log_bytes)), ""),
+        ("free space", size(Some(view.free_bytes)), ""),
+        ("metrics per day", size(view.series_bytes_per_day), "not known yet"),
+        ("days that fit", view.days_that_fit.map(|days| days.to_string()), "not known yet"),
+    ];
+    let rows = rows.map(|(name, value, absent)| {
+        vec![name.to_owned(), value.unwrap_or_else(|| absent.to_owned())]
+    });
+    Ok(Output::new(&args.output).table(&["PROPERTY", "VALUE"], &rows, &json!(view))?)
+}
