@@ -1,177 +1,56 @@
-// The main script. It selects the view that the URL names, updates what all views share, and redraws the page at
-// regular intervals.
+// The main script. It logs the browser in, and draws the navigation and the view that the URL names.
 //
 // If the broker responds to any request with status 401, the page drops all its data and shows the login form. The URL
 // stays as it is, so the same view is shown after the login.
 
-import { ALERTING_DOWN_TEXT } from './components/consumer_status.js';
-import { clearCurrentUser, currentUser, isAuthRequired, loadCurrentUser, onLoggedOut, sleep } from './lib/api.js';
-import { el, setAttribute, setText } from './lib/dom.js';
-import { LiveUpdates } from './lib/live_updates.js';
-import { Store } from './lib/store.js';
-import { AccessView, needsFirstUser } from './views/access.js';
-import { AlertsView } from './views/alerts.js';
-import { ClusterView } from './views/cluster.js';
-import { ContainerView } from './views/container.js';
-import { CustomMetricsView } from './views/custom_metrics.js';
-import { HostView } from './views/host.js';
-import { JobsView } from './views/jobs.js';
+import { closeDialog } from './components/dialog.js';
+import { openFinder } from './components/finder.js';
+import { emptyState, heading, link } from './components/layout.js';
+import { actionButton, showStatus } from './components/status_message.js';
+import { clearCurrentUser, currentUser, isAuthRequired, onLoggedOut } from './lib/api.js';
+import { el, render } from './lib/dom.js';
+import { activeConsumers, isSilenced, pollAlerts, pollConsumers, pollServer, severityOf } from './lib/session.js';
+import { currentPath, onRedraw, redraw } from './lib/view_state.js';
+import { accessView, needsFirstUser } from './views/access.js';
+import { alertsView } from './views/alerts.js';
+import { clusterView } from './views/cluster.js';
+import { connectView } from './views/connect.js';
+import { consumersView } from './views/consumers.js';
+import { containerView } from './views/container.js';
+import { exploreView } from './views/explore.js';
+import { hostView } from './views/host.js';
+import { jobsView } from './views/jobs.js';
 import { extractLinkToken, logInWithLink, logOut, loginForm } from './views/login.js';
-import { OverviewView } from './views/overview.js';
-import { QueuesView } from './views/queues.js';
+import { overviewView } from './views/overview.js';
+import { queuesView } from './views/queues.js';
+import { settingsView } from './views/settings.js';
+import { streamsView } from './views/streams.js';
+import { topicsView } from './views/topics.js';
 
-// By default, samples arrive once a second.
-const REDRAW_INTERVAL_MS = 500;
-// If the current user is still unknown after this time, the UI starts anyway and shows its connection status.
-const IDENTIFY_TIMEOUT_MS = 2000;
+/** The groups of the navigation, with the first segment of each view's path, its title, and its function. That is called
+ * with the other segments.
+ * @type {[string, [string, string, Function][]][]} */
+const GROUPS = [
+  ['Monitor', [['', 'Overview', overviewView], ['alerts', 'Alerts', alertsView], ['explore', 'Explore', exploreView]]],
+  ['Data', [['topics', 'Topics', topicsView], ['streams', 'Streams', streamsView], ['consumers', 'Consumers', consumersView], ['queues', 'Queues', queuesView], ['jobs', 'Jobs', jobsView]]],
+  ['Admin', [['settings', 'Settings', settingsView], ['connect', 'Connect', connectView], ['access', 'Access', accessView], ['cluster', 'Cluster', clusterView]]],
+];
+const ENTRIES = GROUPS.flatMap(([, entries]) => entries);
+/** Views without an entry, each with the entry that they belong to. `metrics` is the former name of `explore`.
+ * @type {[string, string, Function][]} */
+const OTHER_VIEWS = [['h', '', hostView], ['c', '', containerView], ['metrics', 'explore', exploreView]];
+// How long the UI waits for its first response before it says so.
+const CONNECT_NOTICE_DELAY_MS = 3000;
 
-const main = document.getElementById('main');
-const notice = document.getElementById('notice');
-const connection = document.getElementById('connection');
-const alertingWarning = document.getElementById('alerting-warning');
-const account = document.getElementById('account');
-const logout = document.getElementById('logout');
-const firstUserPrompt = document.getElementById('first-user');
-const nav = document.querySelector('nav');
-// These three are null while nobody is logged in.
-let store = null;
-let liveUpdates = null;
-let view = null;
-// The current login attempt, with the error of its link. It is null while the form is shown.
-let loginAttempt = null;
-let showsFirstUserPrompt = false;
+const [sidebar, notices, view] = ['sidebar', 'notices', 'view'].map((id) => document.getElementById(id));
+const main = document.querySelector('main');
+// What is shown in place of all views while nobody is logged in.
+let loginPage = null;
+// Why the last login link has failed.
+let linkError = '';
+let isMenuOpen = false;
 
-function decodePathSegment(segment) {
-  // The URL may have been truncated or mistyped.
-  try { return decodeURIComponent(segment); } catch { return segment; }
-}
-
-/** @returns {[string, () => object]} The navigation entry that the URL names, and a function that creates its view. */
-function route() {
-  const [path] = location.hash.split('?');
-  const [name, ...rest] = path.replace(/^#\/?/, '').split('/').map(decodePathSegment);
-  if (name === 'c' && rest.length === 2) return ['overview', () => new ContainerView(store, rest[0], rest[1])];
-  if (name === 'h' && rest.length === 1) return ['overview', () => new HostView(store, rest[0])];
-  if (name === 'metrics') return ['metrics', () => new CustomMetricsView(store)];
-  if (name === 'alerts') return ['alerts', () => new AlertsView(store)];
-  if (name === 'queues') return ['queues', () => new QueuesView(store)];
-  if (name === 'jobs') return ['jobs', () => new JobsView(store)];
-  if (name === 'cluster') return ['cluster', () => new ClusterView(store)];
-  if (name === 'access') return ['access', () => new AccessView()];
-  return ['overview', () => new OverviewView(store)];
-}
-
-function showView() {
-  const [name, createView] = route();
-  view?.dispose?.();
-  view = createView();
-  for (const link of document.querySelectorAll('.navbar [data-view]')) {
-    setAttribute(link, 'aria-current', link.getAttribute('data-view') === name ? 'page' : null);
-  }
-  main.replaceChildren(view.root);
-  scrollTo(0, 0);
-  render();
-}
-
-function render() {
-  if (!view) return;
-  const firing = store.alertsInState('firing').filter((alert) => !store.handlingOf(alert).muted).length;
-  const count = document.getElementById('firing');
-  setText(count, String(firing));
-  count.hidden = firing === 0;
-  const isAlertingDown = store.ready && !store.forbidden.has('consumers/+') && !store.consumerStatuses().some(({ isActive }) => isActive);
-  setText(alertingWarning, isAlertingDown ? ALERTING_DOWN_TEXT : '');
-  alertingWarning.hidden = !isAlertingDown;
-  firstUserPrompt.hidden = !showsFirstUserPrompt || view instanceof AccessView;
-  document.title = `${firing ? `(${firing}) ` : ''}${view.title} · AKLight`;
-  if (document.visibilityState === 'visible') view.update();
-}
-
-/** Shows the state of the connection: whether it works, why it does not, and whether the data could be loaded
- * anyway. */
-function showConnection(isConnected, reason, isFresh) {
-  const hasNoStream = store.isAllForbidden();
-  setText(connection, hasNoStream ? '' : isConnected ? 'live' : 'reconnecting');
-  connection.dataset.connected = isConnected;
-  const detail = isFresh ? 'Polling every few seconds instead.' : 'Showing the last data received.';
-  setText(notice, isConnected ? '' : `Disconnected: ${reason}. ${store.ready ? detail : ''}`);
-  notice.hidden = isConnected || hasNoStream;
-  render();
-}
-
-/** Shows who is logged in, and the warning of an insecure broker. */
-function showAccount() {
-  const name = isAuthRequired() ? currentUser.name : '';
-  setText(account.firstChild, name.slice(0, 1));
-  setText(account.lastChild, name);
-  account.hidden = !name;
-  logout.hidden = !name;
-  document.getElementById('insecure').hidden = !currentUser?.insecure;
-  document.getElementById('plaintext').hidden = isSecureContext || !name;
-}
-
-async function checkFirstUser() { showsFirstUserPrompt = await needsFirstUser().catch(() => false); }
-
-/** Loads the account and the data. Returns whether the account may read the live stream. */
-async function loadState(targetStore) {
-  const wasKnown = currentUser !== null;
-  await loadCurrentUser();
-  if (store !== targetStore) return false;
-  showAccount();
-  if (view && !wasKnown && isAuthRequired()) showView();
-  await targetStore.load();
-  await checkFirstUser();
-  return !targetStore.isAllForbidden();
-}
-
-function start() {
-  store = new Store();
-  store.listeners.add((record) => view?.onRecord?.(record));
-  nav.hidden = false;
-  showAccount();
-  showView();
-  liveUpdates = new LiveUpdates({ loadState: () => loadState(store), onRecords: (records) => store.ingestAll(records), onStatus: showConnection });
-}
-
-/** Drops all data, and shows `content`. */
-function stop(content) {
-  liveUpdates?.dispose();
-  view?.dispose?.();
-  [store, liveUpdates, view] = [null, null, null];
-  clearCurrentUser();
-  showAccount();
-  for (const element of [nav, notice, alertingWarning, firstUserPrompt]) element.hidden = true;
-  setText(connection, '');
-  document.title = 'AKLight';
-  main.replaceChildren(content);
-}
-
-/** Follows a login link, if there is a `token`, and starts the UI. */
-async function initialize(token) {
-  const current = { linkError: '' };
-  loginAttempt = null;
-  if (token !== null) {
-    const waiting = el('p', { class: 'message', role: 'status' }, 'Logging in …');
-    stop(waiting);
-    current.linkError = await logInWithLink(token, (reason) => setText(waiting, `Waiting for the broker: ${reason}`));
-    // Another link was opened meanwhile.
-    if (!waiting.isConnected) return;
-  }
-  loginAttempt = current;
-  // The stream reports all errors except status 401.
-  await Promise.race([loadCurrentUser().catch(() => {}), sleep(IDENTIFY_TIMEOUT_MS)]);
-  if (loginAttempt === current) start();
-}
-
-function showLoginForm(reason) {
-  if (!loginAttempt) return;
-  const form = loginForm(currentUser ? `You were logged out: ${reason}` : loginAttempt.linkError);
-  loginAttempt = null;
-  stop(form);
-  document.getElementById('plaintext').hidden = isSecureContext;
-  document.title = 'Log in · AKLight';
-  form.querySelector('input').focus();
-}
+const find = () => openFinder(ENTRIES.map(([name, title]) => [title, `#/${name}`]));
 
 function toggleTheme() {
   const { dataset } = document.documentElement;
@@ -181,30 +60,113 @@ function toggleTheme() {
   try { localStorage.setItem('theme', dataset.theme); } catch {}
 }
 
-addEventListener('hashchange', ({ oldURL }) => {
-  const token = extractLinkToken(new URL(oldURL).hash);
-  if (token !== null) initialize(token);
-  if (!view) return;
-  showView();
-  if (showsFirstUserPrompt) checkFirstUser();
-  // If the browser scrolled to this element, the navigation bar would cover its beginning.
-  main.focus({ preventScroll: true });
-});
-addEventListener('keydown', (event) => {
-  const isTyping = event.target instanceof Element && event.target.closest('input, textarea, select');
-  if (!view || event.key !== '/' || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
-  event.preventDefault();
-  if (!view.focusFilter) location.hash = '#/';
-  setTimeout(() => view?.focusFilter?.());
-});
-addEventListener('visibilitychange', render);
-document.getElementById('theme').addEventListener('click', toggleTheme);
-logout.addEventListener('click', () => logOut().catch((error) => {
-  if (!view) return;
-  setText(notice, `Logout failed: ${error.message}`);
-  notice.hidden = false;
-}));
-onLoggedOut(showLoginForm);
+function setMenuOpen(isOpen) {
+  isMenuOpen = isOpen;
+  redraw();
+}
 
-initialize(extractLinkToken());
-setInterval(render, REDRAW_INTERVAL_MS);
+function navigation(selected, server, firing) {
+  const entry = ([name, title, _view]) => el('a', { href: `#/${name}`, 'data-view': name || 'overview', 'aria-current': name === selected && 'page', onclick: () => setMenuOpen(false) },
+    title, name === 'alerts' && firing.length > 0 && el('span', { class: 'count', 'data-level': severityOf(firing[0]) }, firing.length));
+  return [
+    el('button', { type: 'button', class: 'skip-link', onclick: () => main.focus() }, 'Skip to content'),
+    el('a', { class: 'brand', href: '#/' }, el('img', { src: 'page/icon.svg', width: 22, height: 22, alt: '' }), 'AKLight'),
+    el('nav', { 'aria-label': 'Views', 'data-open': isMenuOpen },
+      el('button', { type: 'button', class: 'find', onclick: find }, 'Go to … ', el('kbd', {}, 'Ctrl K')),
+      GROUPS.map(([title, entries]) => el('div', { class: 'nav-group' }, el('p', {}, title), entries.map(entry))),
+      el('div', { class: 'nav-footer' },
+        el('span', { id: 'connection', role: 'status', 'data-level': server.error ? 'warning' : 'ok' }, server.error ? 'reconnecting' : server.value && 'live'),
+        isAuthRequired() && [el('a', { id: 'account', href: '#/access/account', onclick: () => setMenuOpen(false) }, currentUser.name), actionButton('Log out', logOut, { id: 'logout' })],
+        el('button', { type: 'button', onclick: toggleTheme }, 'Light or dark'))),
+    el('button', { type: 'button', class: 'menu-button', 'aria-expanded': String(isMenuOpen), onclick: () => setMenuOpen(!isMenuOpen) }, isMenuOpen ? 'Close' : 'More'),
+  ];
+}
+
+const notice = (id, level, ...children) => el('p', { id, key: id, class: 'notice', 'data-level': level, role: 'status' }, children);
+const plaintextNotice = () => !isSecureContext && notice('plaintext', 'warning', el('b', {}, 'This connection is not encrypted.'),
+  ' Others on the network can read your password and your session. ', el('code', {}, 'AKLIGHT_TLS=required'), ' turns on HTTPS.');
+
+function sessionNotices({ value, error }, selected) {
+  const isSlow = !value && performance.now() > CONNECT_NOTICE_DELAY_MS;
+  return [
+    currentUser?.insecure && notice('insecure', 'critical', el('b', {}, 'This broker runs with --insecure.'), ' Anyone who can reach it can read, change and delete all data without authentication.'),
+    isAuthRequired() && plaintextNotice(),
+    needsFirstUser() && selected !== 'access' && notice('first-user', 'info', 'You are logged in as root, and no users exist yet. ', link('#/access', 'Create an admin account')),
+    error ? notice('notice', 'warning', `Disconnected: ${error.message}. `, value && 'Showing the last data received.') : isSlow && notice('notice', 'warning', 'Waiting for a response from the broker.'),
+    !error && currentUser && pollConsumers().value && activeConsumers().length === 0
+      && notice('alerting-warning', 'critical', 'Alerting inactive: no consumer is running or making progress. Check the consumer’s log, or start one with: aklight consumer'),
+  ];
+}
+
+function drawPage() {
+  document.body.classList.toggle('logged-out', Boolean(loginPage));
+  if (loginPage) {
+    render(sidebar);
+    render(notices, plaintextNotice());
+    render(view, loginPage);
+    document.title = 'Log in · AKLight';
+    return;
+  }
+  const [name, ...segments] = currentPath();
+  const [, selected = name, drawView = null] = OTHER_VIEWS.find(([other]) => other === name) ?? [name, name, ENTRIES.find(([entry]) => entry === name)?.[2]];
+  const server = pollServer();
+  const firing = (currentUser && pollAlerts().value?.firing.filter((alert) => !isSilenced(alert))) ?? [];
+  render(sidebar, navigation(selected, server, firing));
+  render(notices, sessionNotices(server, selected));
+  // Views depend on the user's permissions and on the broker's clock. The key keeps elements from being reused.
+  const content = currentUser && server.value && (drawView ? drawView(...segments) : [heading('Not found'), emptyState('There is no such view', link('#/', 'Go to the overview'))]);
+  render(view, el('div', { class: 'stack-large', key: currentPath().join('/') }, content));
+  document.title = `${firing.length ? `(${firing.length}) ` : ''}${[view.querySelector('h1')?.textContent, 'AKLight'].filter(Boolean).join(' · ')}`;
+}
+
+function showLoginPage(content) {
+  loginPage = content;
+  clearCurrentUser();
+  closeDialog();
+  showStatus('');
+  redraw();
+}
+
+/** Follows a login link, and then starts the UI. */
+async function followLink(token) {
+  const showWaiting = (text) => showLoginPage(el('p', { class: 'message', role: 'status' }, text));
+  showWaiting('Logging in …');
+  linkError = await logInWithLink(token, (reason) => showWaiting(`Waiting for the broker: ${reason}`));
+  loginPage = null;
+  redraw();
+}
+
+function onNavigation(oldHash) {
+  const token = extractLinkToken(oldHash);
+  if (token !== null) followLink(token);
+  else if (String(currentPath(oldHash)) !== String(currentPath())) {
+    closeDialog();
+    scrollTo(0, 0);
+    main.focus({ preventScroll: true });
+  }
+  redraw();
+}
+
+addEventListener('hashchange', ({ oldURL }) => onNavigation(new URL(oldURL).hash));
+addEventListener('keydown', (event) => {
+  const isTyping = event.target instanceof Element && event.target.closest('input, textarea, select, dialog');
+  const filter = document.getElementById('filter');
+  if (loginPage || event.altKey) return;
+  if (event.key === 'k' && (event.ctrlKey || event.metaKey)) find();
+  else if (event.key === '/' && !isTyping && !event.ctrlKey && !event.metaKey) filter ? filter.focus() : find();
+  else return;
+  event.preventDefault();
+});
+onLoggedOut((reason) => {
+  if (loginPage) return;
+  showLoginPage(loginForm(currentUser ? `You were logged out: ${reason}` : linkError));
+  setTimeout(() => view.querySelector('input')?.focus());
+});
+onRedraw(drawPage);
+
+// The text of index.html is for a page whose scripts have not been loaded.
+[notices, view].forEach((element) => element.replaceChildren());
+const linkToken = extractLinkToken();
+if (linkToken === null) redraw();
+else followLink(linkToken);
+setTimeout(redraw, CONNECT_NOTICE_DELAY_MS);

@@ -16,7 +16,7 @@
     const url = failed?.name ?? element.src ?? element.href;
     const response = await fetch(url).catch(() => null);
     const cause = response ? `status ${response.status} ${response.headers.get('Content-Type') ?? ''}` : 'no response';
-    const notice = document.getElementById('notice');
+    const notice = document.getElementById('notice') ?? document.getElementById('notices');
     notice.textContent = `Failed to load ${url} (${cause}). If there is a proxy between your browser and the broker, it must forward all paths under ${new URL('.', location.href)}. Reload the page to try again.`;
     notice.hidden = false;
   }

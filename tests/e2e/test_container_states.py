@@ -125,7 +125,7 @@ def page(project, samples, names, top, screenshots, tmp_path_factory):
         # Records every state that the table shows, because some are shown only for a second.
         page.evaluate("""() => {
             window.states = {};
-            const record = () => document.querySelectorAll('.containers tbody tr').forEach((row) => {
+            const record = () => document.querySelectorAll('.containers tbody tr:not(.group)').forEach((row) => {
                 const name = row.querySelector('a').textContent;
                 (window.states[name] ??= new Set()).add(row.querySelector('td.state').innerText);
             });
@@ -137,7 +137,7 @@ def page(project, samples, names, top, screenshots, tmp_path_factory):
             # After this time, the lines in charts of five minutes reach from edge to edge.
             time.sleep(max(0, samples.started + 330 - time.time()))
             url = f"http://localhost:{project.brokers[0].http_port}/"
-            browser.screenshot_views(context, url, screenshots, f"#/c/producer1/{names['leaky']}")
+            browser.screenshot_views(context, url, screenshots, {"leaky": f"#/c/producer1/{names['leaky']}"})
             with open_top(top, tmp_path_factory.mktemp("tmux")) as terminal:
                 # Rates and charts need a few frames.
                 time.sleep(5)
@@ -253,9 +253,8 @@ def test_the_web_ui_sorts_as_docker_stats_does(page, column, field, share):
         assert values.get(first, 0) >= share * max(values.values()), (first, values)
         return True
 
-    sorted_column = page.locator(".containers th[aria-sort]")
-    if column not in sorted_column.get_attribute("class"):
-        page.click(f".containers th.{column} button")
+    sorted_column = page.locator(f".containers thead th.{column}")
+    sorted_column.locator("button").click()
     wait_for(the_largest_is_first, DISPLAY_SECONDS)
     expect(sorted_column).to_have_attribute("aria-sort", "descending")
 

@@ -22,8 +22,9 @@ import duckdb
 import grpc
 import pytest
 import zstandard
+from playwright.sync_api import expect
 
-from support import ROOT, Connection, Processes, http, run, wait_for
+from support import ROOT, Connection, Processes, browser, http, run, wait_for
 from support.jobs import JOB_TIMEOUT, JobsDeployment
 
 pytestmark = [pytest.mark.jobs, pytest.mark.xdist_group("jobs")]
@@ -331,6 +332,30 @@ def test_an_invalid_record_is_named_or_skipped_or_becomes_a_dead_letter(jobs):
         assert [it["record"] for it in dead_letters] == invalid
         line = "FETCH|{topic}|{offset}|{partition}|1|0".format(**dead_letters[0]["location"])
         assert jobs.listing(line)[0].endswith("|hello")
+
+
+def test_the_web_ui_runs_sql_and_stops_and_retries_a_job(jobs, context):
+    jobs.run_only("server1")
+    page = browser.open_page(context, f"{jobs.cluster[1].url}/#/explore/sql")
+    browser.submit(page, "Run", {"SQL": """select '<b>"a",' || chr(10) || 'b' as text, 6 * 7 as n"""})
+    expect(page.locator(".sql-result tbody tr > *")).to_have_text(['<b>"a", b', "42"])
+    browser.submit(page, "Run", {"SQL": "select * from nowhere"})
+    expect(page.get_by_role("alert")).to_contain_text("nowhere")
+
+    jobs.produce("ui/input", ["x"])
+    jobs.write("ui.sh", "#!/bin/sh\necho 'no disk' >&2; exit 1\n")
+    jobs.aklight("job", "run", jobs.write("ui.toml", "from = 'ui/input'\nmap = 'ui.sh'\ninto = 'out/ui'\nevery = '1s'"))
+    browser.open_view(page, "#/jobs")
+    job = page.locator(".jobs tr", has=page.get_by_role("rowheader", name="ui", exact=True))
+    browser.press(job, "Failures")
+    expect(page.locator("dialog")).to_contain_text("no disk")
+    browser.press(page, "Close")
+    jobs.write("ui.sh", "#!/bin/sh\ncat\n")
+    browser.press(job, "Retry")
+    wait_for_job(lambda: jobs.listing("LAST|out/ui"), "the dead letter is processed")
+    browser.use_dialog(page, "Stop", "Stop", within=job)
+    expect(job).to_contain_text("stopped")
+    assert not browser.unexpected_errors(page)
 
 
 def test_an_odd_field_of_a_built_in_table_is_null(jobs):

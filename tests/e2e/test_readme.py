@@ -7,7 +7,6 @@ fixture `readme`; the programs in the images (support/docker.py); and `cargo tes
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -16,7 +15,7 @@ import urllib.parse
 import pytest
 from playwright.sync_api import expect
 
-from support import ROOT, browser, http, run, wait_for
+from support import ROOT, browser, connect, http, run, wait_for
 from support.compose import FIRING, HOST_TOPICS, RESOLVED, ClusterProject, Project
 from support.twilio import FakeTwilio
 
@@ -120,7 +119,7 @@ class TestFromSource:
             # A target adds neither a host, nor a second scraper.
             wait_for(lambda: last("metrics/series/node/+/node_load1/+"))
             assert len(last("metrics/docker/+/cpu")) == 2
-            assert run("pgrep", "--count", "--session", str(up.pid), "app_collector") == "1\n"
+            assert len(last("metrics/series/node/+")) == 1
             up.send_signal(signal.SIGINT)
             assert up.wait(60) == 130
         finally:
@@ -210,15 +209,6 @@ class TestCluster:
         assert "aklight-e2e_" not in run("docker", "volume", "ls", "-q")
 
 
-OTLP_APPLICATION = """
-from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
-from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
-provider = MeterProvider(metric_readers=[PeriodicExportingMetricReader(OTLPMetricExporter())])
-provider.get_meter("shop").create_counter("sales").add(7)
-provider.shutdown()
-"""
-
 SQS_CLIENT = """
 import boto3
 sqs = boto3.client("sqs")
@@ -265,27 +255,27 @@ class TestDailyUse:
         assert "symbolic link of another user" in error
 
     def test_a_notification_arrives(self, readme, server, receiver):
-        server.run(readme.next("alerts test"))
+        server.run(readme.next("channels add"))
         assert receiver.texts("/my-topic")
 
     def test_metrics_of_scripts_applications_and_exporters_are_stored(self, readme, server):
         server.run(readme.next("metrics/shop/orders"))
         server.run(readme.next("OTEL_SERVICE_NAME"))
-        server.run(f"python -c '{OTLP_APPLICATION}'")
-        server.run(readme.next("AKLIGHT_SCRAPE"))
+        server.run(f"python -c '{connect.OTLP_APPLICATION}'")
+        server.run(readme.next("targets add"))
         assert '"status":"success"' in server.run(readme.next("api/v1/query"))
         wait_for(lambda: query(server, "node_load1"))
         assert query(server, 'aklight_value{topic="metrics/shop/orders"}') == ["42"]
         assert query(server, "sales_total") == ["7"]
 
-    def test_the_commands_of_the_web_ui_work(self, server, context):
-        page = browser.open_page(context, "http://localhost:7070/#/metrics")
-        commands = page.locator("main pre code")
-        expect(commands).to_have_count(4)
-        # In a subshell, because they set the same variables as the README.
-        script = "\n".join(commands.all_inner_texts()[:3])
-        server.run(f"(set -e\n{script}\nOTEL_SERVICE_NAME=ui python -c '{OTLP_APPLICATION}')")
-        assert query(server, 'sales_total{job="ui"}') == ["7"]
+    def test_the_host_shows_its_processes(self, server, context):
+        page = browser.open_page(context, "http://localhost:7070/")
+        page.locator(".hosts th a").click()
+        expect(page.locator(".processes tbody tr")).to_have_count(16, timeout=UI_TIMEOUT)
+
+    def test_the_commands_of_connect_work(self, server, context):
+        page = browser.open_page(context, "http://localhost:7070/")
+        connect.check_snippets(page, server, "plain")
 
     def test_a_target_in_another_network_is_reported_with_a_fix_that_works(
         self, server, context, receiver, compose, tmp_path
@@ -295,9 +285,9 @@ class TestDailyUse:
         file.write_text(json.dumps({"services": {"exporter": EXPORTER}}))
         with Project(compose, tmp_path, "a-shop", file) as shop:
             shop.start()
-            page = browser.open_page(context, "http://localhost:7070/#/metrics")
-            hint = re.compile("exporter at .*timed out.*external network")
-            expect(page.locator(".scrape-failures")).to_contain_text(hint, timeout=UI_TIMEOUT)
+            page = browser.open_page(context, "http://localhost:7070/#/settings/targets")
+            hint = re.compile("exporter.*timed out.*external network")
+            expect(page.locator(".scrapes")).to_contain_text(hint, timeout=UI_TIMEOUT)
             wait_for(
                 lambda: any(
                     "target-down" in text and "external network" in text for text in receiver.texts("/my-topic")
@@ -319,13 +309,17 @@ class TestDailyUse:
         assert temperature == "21.5"
         assert re.match(r"metrics/docker/[^/]+/cpu \{", sample)
 
-    def test_a_second_host_reports_and_loopback_stays_published(self, readme, server, new_shell, host_address):
-        server.run(readme.next("AKLIGHT_ADDRESS"))
-        second = new_shell()
-        for name in ("host2.key", "ca.pem"):
-            shutil.copy(server.directory / name, second.directory)
+    def test_a_second_host_reports_and_loopback_stays_published(
+        self, readme, server, new_shell, context, host_address, compose
+    ):
+        assert server.run(readme.next("AKLIGHT_ADDRESS")).split()[-1].startswith(f"host2~{host_address}:7000~")
+        page = browser.open_page(context, "http://localhost:7070/")
+        values = {"Name of the host": "host2", "Address of this server": f"{host_address}:7000"}
+        browser.use_dialog(page, "Add host", "Create command", values)
+        command = page.locator(".copy-box code").first.inner_text().replace("docker compose", compose)
+        assert re.sub("JOIN=[^']+", "JOIN=TOKEN", command) == readme.next("deploy/agent.yml up").strip()
         try:
-            second.run(readme.next("deploy/agent.yml up"), timeout=900)
+            new_shell().run(command, timeout=900)
             wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/host2/cpu"}'))
             wait_for(lambda: run("docker", "inspect", "-f", "{{.State.Health.Status}}", "aklight-agent") == "healthy\n")
         finally:
@@ -348,6 +342,9 @@ class TestDailyUse:
         assert server.run(readme.next("AKLIGHT_TLS")).split()[-1].startswith(f"https://{host_address}:7070/#login=")
         assert http("http://localhost:7070/", check=False).status == 403
         assert "AKLight" in server.run(f"curl -fsS --cacert ca.pem https://{host_address}:7070/")
+        with context.browser.new_context(ignore_https_errors=True) as secure:
+            page = browser.open_page(secure, server.run("aklight users login-link").strip())
+            connect.check_snippets(page, server, "tls")
         server.run(f"sed -i /AKLIGHT_TLS/d deploy/.env && {compose} -f deploy/single.yml up -d")
 
     def test_every_setting_works_from_the_env_file(self, server, compose):

@@ -13,11 +13,17 @@ from support.browser import (
     NAMES,
     RECONNECT_ERRORS,
     ROWS,
+    chart,
     expect_connection,
+    expect_status,
     go_to,
     open_page,
+    open_view,
+    press,
+    row,
     screenshot_views,
     unexpected_errors,
+    use_dialog,
     wait_for_js,
 )
 from support.sample_data import PRODUCER, now_ms, send
@@ -25,6 +31,7 @@ from support.sample_data import PRODUCER, now_ms, send
 # Anyone who may start a container can put such text into its labels and the name of its image.
 HOSTILE = data.container("<img src=x onerror=alert(1)>", "<script>alert(2)<!-- script>", 1, 10)
 SHORT_LIVED = data.container("short-lived", "debian:bookworm-slim", 5, 20)
+CONTAINER_ROWS = ".containers tbody tr:not(.group)"
 TABLE_TEXT = f"{ROWS}.map(r => r.innerText).join()"
 # These tests share a broker, because its history takes long to store.
 uses_history = pytest.mark.xdist_group("ui-history")
@@ -41,7 +48,7 @@ def containers(broker):
 def checked_page(context, broker, containers):
     """Yields the overview, and fails if a script has thrown or the content security policy was violated."""
     page = open_page(context, broker.url)
-    expect(page.locator(".containers tbody tr")).to_have_count(len(containers))
+    expect(page.locator(CONTAINER_ROWS)).to_have_count(len(containers))
     expect_connection(page, "live")
     yield page
     assert not unexpected_errors(page)
@@ -63,14 +70,6 @@ def history_broker(module_processes, aklight):
 @pytest.fixture
 def history_page(context, history_broker):
     yield from checked_page(context, history_broker, data.CONTAINERS)
-
-
-def open_view(page, name):
-    page.click(f"nav a[data-view={name}]")
-
-
-def chart(page, title):
-    return page.locator(".chart", has=page.get_by_role("heading", name=title, exact=True))
 
 
 def expect_at_least(locator, count):
@@ -116,28 +115,30 @@ def test_a_new_broker_shows_setup_instructions(context, broker):
     expect(warning).to_contain_text("Alerting inactive: no consumer is running")
     expect(page.locator(".empty")).to_contain_text("aklight producer --brokers")
     with data.live_samples(broker):
-        expect(page.locator(".summary")).to_have_text(re.compile(r"^Alerting active: 12 rules, 12 containers\."))
+        expect(page.locator(".totals")).to_contain_text("12 containers")
         expect(warning).to_be_hidden()
     assert not unexpected_errors(page)
 
 
 def test_the_overview_shows_containers_and_their_alerts(page):
-    for element in ("#account", "#logout", "#first-user", "#insecure"):
-        expect(page.locator(element)).to_have_attribute("hidden", "")
+    expect(page.locator("#account, #logout, #first-user, #insecure")).to_have_count(0)
     expect_at_least(page.locator(".containers .sparkline-line[d]"), 10)
-    marked = page.locator(".name-row:has(.firing-count:visible) .name")
-    wait_for(lambda: sorted(marked.all_inner_texts()) == ["mailer", "report", "worker"])
-    expect(page.locator(".host header")).to_contain_text("Agent CPU 0.6%")
+    # The running container `worker` has only an alert. Critical alerts come first.
+    first = ["Need attention", "mailer", "report", "importer", "worker", "grafana", "shop", "api"]
+    assert page.locator(".containers .group th, .containers th.name a").all_inner_texts()[:8] == first
+    expect(row(page, "container-memory")).to_have_attribute("data-level", "warning")
+    expect(page.locator(".alerts b")).to_have_text(["container-oom", "container-unhealthy", "container-memory"])
+    expect(page.locator(".hosts b[data-level=critical]")).to_have_text("95.0%")
     assert HOSTILE["name"] in page.evaluate(NAMES)
     expect(page.locator("main img, main script")).to_have_count(0)
 
 
 @pytest.mark.exclusive
 def test_a_sample_is_shown_within_two_seconds(page, broker):
-    key = f"{PRODUCER}/short-lived"
+    key = f"{PRODUCER}/manual"
     for pids in (4711, 4712, 4713):
         start = time.monotonic()
-        send(broker, [(f"metrics/docker/{key}/pids", key, {"ts": now_ms() + 1500, "value": pids, "unit": "count"})])
+        send(broker, [(f"metrics/docker/{key}/pids", key, {"ts": now_ms(), "value": pids, "unit": "count"})])
         wait_for_js(page, f"document.querySelector('.containers').innerText.includes('{pids:,}')")
         assert time.monotonic() - start < 2
 
@@ -147,9 +148,9 @@ def test_the_table_can_be_sorted(page):
     for order, first in (("descending", "postgres"), ("ascending", "idle")):
         page.click(".containers th.memory button")
         expect(page.locator(".containers th.memory")).to_have_attribute("aria-sort", order)
-        expect(page.locator(".name-row .name").first).to_have_text(first)
+        expect(page.locator(".containers th.name a").first).to_have_text(first)
     page.click(".containers th.name button")
-    expect(page.locator(".name-row .name")).to_have_text(sorted(page.evaluate(NAMES)))
+    wait_for(lambda: page.evaluate(NAMES) == sorted(page.evaluate(NAMES)))
 
 
 def test_the_table_can_be_filtered(page, containers):
@@ -158,9 +159,20 @@ def test_the_table_can_be_filtered(page, containers):
     page.keyboard.insert_text("metrics/docker/+/web-#")
     wait_for(lambda: sorted(page.evaluate(NAMES)) == ["web-1", "web-2"])
     page.keyboard.press("Escape")
-    expect(page.locator(".containers tbody tr:visible")).to_have_count(len(containers))
-    page.keyboard.insert_text("unhealthy")
-    expect(page.locator(".name-row .name")).to_have_text(["mailer"])
+    expect(page.locator(CONTAINER_ROWS)).to_have_count(len(containers))
+    page.keyboard.type("unhealthy")
+    expect(page.locator(".containers th.name a")).to_have_text(["mailer"])
+    page.reload()
+    expect(page.locator(".containers th.name a")).to_have_text(["mailer"])
+    expect(page.locator("#filter")).to_have_value("unhealthy")
+
+
+def test_the_finder_opens_a_container(page):
+    page.keyboard.press("Control+k")
+    page.keyboard.insert_text("postgr")
+    expect(page.locator(".finder a").first).to_contain_text(f"container on {PRODUCER}")
+    page.keyboard.press("Enter")
+    expect(page.locator("h1")).to_have_text("postgres")
 
 
 @uses_history
@@ -171,10 +183,13 @@ def test_a_container_has_charts_with_limits_and_a_cursor(history_page):
     page.get_by_role("link", name="worker", exact=True).dispatch_event("click")
     expect(page.locator(".plot:visible")).to_have_count(6)
     expect_at_least(page.locator(".plot path.line"), 6)
-    navbar = page.locator(".navbar").bounding_box()
-    assert page.locator("h1").bounding_box()["y"] >= navbar["y"] + navbar["height"]
+    expect(page.locator("h1")).to_be_in_viewport()
+    expect(page.locator(".alerts b")).to_have_text(["container-memory"])
+    expect(page.locator(".plot .mark.alert")).to_have_count(6)
     expect(chart(page, "CPU").locator(".limit-label")).to_have_text("limit 0.5 CPU")
-    expect(chart(page, "Memory").locator(".legend")).to_have_text(re.compile(r"^2\d\d MiB · \d+\.\d% of 256 MiB$"))
+    expect(chart(page, "Memory").locator(".current-value")).to_have_text(
+        re.compile(r"^2\d\d MiB · \d+\.\d% of 256 MiB$")
+    )
 
     cursors = page.locator(".plot:visible .cursor")
     page.locator(".plot").first.hover()
@@ -183,7 +198,7 @@ def test_a_container_has_charts_with_limits_and_a_cursor(history_page):
     expect(page.locator(".cursor")).to_have_count(0)
     page.locator(".plot").first.press("ArrowLeft")
     expect(cursors).to_have_count(6)
-    expect(page.locator(".legend").first).to_have_text(re.compile(r"^\d+:\d+:\d+"))
+    expect(page.locator(".current-value").first).to_have_text(re.compile(r"^\d+:\d+:\d+"))
 
 
 @uses_history
@@ -192,10 +207,10 @@ def test_each_time_range_of_a_container_has_a_line_for_each_direction(history_pa
     go_to(page, f"#/c/{PRODUCER}/worker")
     for label, minutes in (("5 min", 5), ("15 min", 15), ("1 h", 60), ("6 h", 360), ("24 h", 1440), ("1 y", 525600)):
         expect_at_least(select_range(page, label, minutes).locator(".plot path.line"), 4)
-        for title in ("Network", "Disk"):
-            expect_at_least(chart(page, title).locator("path.line.line-0"), 1)
-            expect_at_least(chart(page, title).locator("path.line.line-1"), 1)
-            expect(chart(page, title).locator("path.line-2")).to_have_count(0)
+        for title in ("Network", "Disk I/O"):
+            expect_at_least(chart(page, title).locator("path.line.series-0"), 1)
+            expect_at_least(chart(page, title).locator("path.line.series-1"), 1)
+            expect(chart(page, title).locator(".legend .series-2")).to_have_count(0)
 
 
 def test_the_exit_of_a_container_is_listed_with_its_last_minute(page):
@@ -203,6 +218,7 @@ def test_the_exit_of_a_container_is_listed_with_its_last_minute(page):
     expect(page.locator(".events")).to_contain_text("exited with code 137, OOM-killed")
     page.locator(".events summary").first.click()
     expect_at_least(page.locator(".bar-chart rect:visible"), 60)
+    expect(select_range(page, "1 h", 60).locator(".mark.start").first).to_be_attached()
 
 
 def test_a_tiny_memory_use_fills_its_chart(page, broker):
@@ -215,7 +231,7 @@ def test_a_tiny_memory_use_fills_its_chart(page, broker):
     for label, minutes in (("1 h", 60), ("5 min", 5)):
         expect(page.locator("h1")).to_have_text("small")
         select_range(page, label, minutes)
-        expect(chart(page, "Memory").locator(".legend")).to_have_text("772 KiB")
+        expect(chart(page, "Memory").locator(".current-value")).to_have_text("772 KiB")
         expect(chart(page, "Memory").locator(".tick", has_text="768 KiB")).to_be_visible()
 
 
@@ -223,14 +239,23 @@ def test_a_tiny_memory_use_fills_its_chart(page, broker):
 def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
     page, lines = history_page, history_page.locator(".plot path.line")
     # The host uses about 186% of one CPU, and has eight.
-    assert 10 < float(page.inner_text(".host .stat.cpu b").rstrip("%")) < 40
-    page.click(f".host a[href='#/h/{PRODUCER}']")
-    expect(chart(page, "CPU").locator(".legend")).to_have_text(re.compile(r"^[123]\d\.\d% of 8 CPU$"))
+    assert 10 < float(page.inner_text(".hosts .cpu b").rstrip("%")) < 40
+    page.click(f".hosts a[href='#/h/{PRODUCER}']")
+    expect(chart(page, "CPU").locator(".current-value")).to_have_text(re.compile(r"^[123]\d\.\d% of 8 CPU$"))
     expect_at_least(lines, 4)
     expect_at_least(page.locator(".plot path.stacked-area"), 3)
-    means = [float(text.rstrip("%")) for text in page.locator(".container-usage td:nth-child(2)").all_inner_texts()]
+    means = [float(text.rstrip("%")) for text in page.locator("table.usage td:nth-child(2)").all_inner_texts()]
     assert len(means) > 3 and means[0] > 0 and means == sorted(means, reverse=True)
 
+    expect(row(page, "/mnt/media")).to_contain_text(re.compile(r"95\.0%.*in (5 d|4 d 2\d h)"))
+    expect(row(page, "63.4%")).to_contain_text(re.compile("183 GiB.*500 GiB.*not within a year"))
+    expect(chart(page, "Disk space used").locator(".legend li")).to_have_text(["/ 63.4%", "/mnt/media 95.0%"])
+    expect(chart(page, "Temperatures").locator(".legend")).to_contain_text(re.compile(r"nvme 4\d.* °C"))
+    expect(chart(page, "Swap")).to_contain_text("212 MiB of 4.00 GiB")
+    expect(page.locator(".properties")).to_contain_text(re.compile("Uptime1 d 2 h.*Load.*Agent0.1.0 · CPU 0.6%"))
+    expect(page.locator(".processes")).to_contain_text("postgres211434.0%910 MiB")
+
+    page.locator(".plot").first.scroll_into_view_if_needed()
     box = page.locator(".plot").first.bounding_box()
     page.mouse.move(box["x"] + box["width"] * 0.6, box["y"] + 60)
     page.mouse.down()
@@ -242,113 +267,131 @@ def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
     expect(page.locator(".custom-range")).to_have_text(selected)
     expect_at_least(lines, 4)
 
+    page.go_back()
+    expect(page.locator(".custom-range")).to_have_count(0)
+
+    expect(chart(page, "CPU").locator(".plot .mark.start")).to_have_count(0)
     select_range(page, "30 d", 43200)
+    expect(chart(page, "CPU").locator(".plot .mark.start")).to_have_count(1)
     assert max(lines.evaluate_all("all => all.map(p => p.getBBox().width / p.closest('svg').clientWidth)")) > 0.8
 
 
 @uses_history
-def test_every_view_opens(history_page, history_broker, screenshots):
-    send(history_broker, data.custom_metrics(minutes=6))
-    for name in ("Alerts", "Metrics", "Queues", "Jobs", "Cluster", "Overview"):
-        open_view(history_page, name.lower())
-        expect(history_page).to_have_title(re.compile(f"{name} · AKLight"))
-        expect_at_least(history_page.locator("main .card:visible"), 1)
+def test_the_links_of_earlier_releases_work(history_page, history_broker, screenshots):
+    send(history_broker, data.custom_metrics(minutes=60))
+    go_to(history_page, "#/metrics")
+    expect(history_page.locator(".custom-metrics")).to_contain_text("metrics/shop/orders")
+    # The pictures of the documents.
     if screenshots:
-        view = f"#/c/{PRODUCER}/api"
-        screenshot_views(history_page.context, f"{history_broker.url}/", screenshots, view, has_history=True)
+        host = f"#/h/{PRODUCER}"
+        views = {"overview": "#/", "container": f"#/c/{PRODUCER}/worker", "host": host, "alerts": "#/alerts"}
+        views |= {"month": f"{host}?last=43200", "metrics": "#/explore?topic=metrics/shop/orders"}
+        screenshot_views(history_page.context, f"{history_broker.url}/", screenshots, views)
 
 
-def test_the_alerts_view_shows_consumers_mutes_and_notifications(page):
-    open_view(page, "alerts")
+def test_the_alerts_view_shows_consumers_silences_history_and_notifications(page, broker):
+    open_view(page, "#/alerts")
     status = "Alerting active: alerts, 12 containers on 1 host, 12 rules; channels: console, webhook"
     expect(page.locator(".consumers")).to_contain_text(status)
-    expect(page.locator(".status-list li", has_text="by anna: all rules").locator("button")).to_have_text("Unmute")
-    expect(page.locator("main")).to_contain_text("ntfy returned 502")
-    expect(page.locator("td .badge", has_text="sent").locator(".dot")).to_have_attribute("data-kind", "good")
-    page.get_by_role("button", name="Send test notification").click()
-    expect(page.locator("main")).to_contain_text("Test notification requested")
+    expect(page.get_by_role("region", name="Pending")).to_contain_text("container-cpu")
+    open_view(page, "#/alerts/silences")
+    press(row(page, "anna"), "End silence")
+    expect_status(page, "ended")
+    assert last_action(broker)["action"] == "unmute"
+    open_view(page, "#/alerts/deliveries")
+    expect(row(page, "ntfy returned 502").locator(".badge")).to_have_attribute("data-level", "critical")
+    press(page, "Send test notification")
+    expect_status(page, "Test notification requested")
 
 
-def test_an_alert_can_be_acknowledged_and_muted(page, broker):
-    open_view(page, "alerts")
+def test_firing_alerts_are_shown_among_many_others(page, broker):
+    for state in ("ok", "pending"):
+        alert = {"ts": now_ms(), "state": state, "rule": state}
+        send(broker, [(f"alerts/{state}/t/{n}", "t", alert | {"topic": f"t/{n}"}) for n in range(1100)])
+    open_view(page, "#/alerts")
+    expect(page.locator("main")).to_contain_text("101 older alerts are not shown")
     expect(page.locator(".alerts").first.locator("li")).to_have_count(3)
-    expect_firing(page, 3)
-    alert = page.locator(".alerts li", has_text="container-oom")
-    expect(alert.locator(".alert-text")).to_have_text(re.compile("^report on "))
-    alert.get_by_role("button", name="Acknowledge").click()
-    expect(alert).to_contain_text("acknowledged by page")
-    action = {"action": "acknowledge", "rule": "container-oom", "match": f"metrics/docker/{PRODUCER}/report/state"}
-    assert action.items() <= last_action(broker).items()
-    alert.get_by_role("button", name="Mute for 1 h").click()
-    expect(alert).to_contain_text("muted until")
-    expect_firing(page, 2)
 
 
-def test_firing_alerts_are_shown_among_too_many_resolved_ones(page, broker):
-    resolved = {"ts": now_ms(), "state": "ok", "rule": "many"}
-    send(broker, [(f"alerts/many/t/{n}", "t", resolved | {"topic": f"t/{n}"}) for n in range(2000)])
-    open_view(page, "alerts")
-    for _ in ("live", "reloaded"):
-        expect(page.locator("main")).to_contain_text(re.compile(r"[1-9]\d* older alerts that are not firing are omit"))
-        expect(page.locator(".alerts").first.locator("li")).to_have_count(3)
-        page.reload()
+def test_a_custom_metric_shows_its_last_value_however_old(page, broker):
+    samples = [{"ts": now_ms() - age, "value": value} for age, value in ((602000, 42), (601000, 50), (600000, 38))]
+    send(broker, [("metrics/shop/orders", "k", sample) for sample in samples])
+    open_view(page, "#/explore?last=5")
+    page.get_by_role("link", name="metrics/shop/orders").click()
+    expect(chart(page, "metrics/shop/orders")).to_contain_text(re.compile("No data.*Last value: 38"))
 
 
-def add_rule(page):
-    page.get_by_role("button", name="Add alert rule").click()
-    page.get_by_role("button", name="Save").click()
-    expect(page.locator(".chart .thresholds")).to_contain_text("Saved")
+def test_counters_are_rates_and_histograms_are_quantiles(page, broker):
+    def scrape(minutes_ago):
+        count = 600 * (5 - minutes_ago)
+        series = {"requests_total": count, "latency_count": count, "latency_sum": count}
+        series |= {f'latency_bucket{{le="{le}"}}': count * share for le, share in ((1, 0.5), (2, 1), ("+Inf", 1))}
+        return "metrics/series/shop/web1", "k", {"ts": now_ms() - minutes_ago * 60000, **series}
+
+    send(broker, [scrape(minutes) for minutes in range(5, -1, -1)])
+    open_view(page, "#/explore")
+    expect(page.locator(".metrics tbody tr > *").first).to_have_text("latency")
+    expect(page.locator(".metrics tr", has_text="latency")).to_have_text("latencyhistogram")
+    for name, value in (("requests_total", r"^(9\.\d+|10(\.\d+)?)$"), ("latency", r"^1\.9$")):
+        page.get_by_role("link", name=name, exact=True).click()
+        expect(page.locator(".series td")).to_have_text(re.compile(value))
+    press(page, "p50")
+    page.reload()
+    expect(page.locator(".series td")).to_have_text("1")
 
 
-def test_a_custom_metric_gets_a_chart_and_a_rule(page, broker):
-    broker.http("/metrics/shop/orders", b"41")
-    open_view(page, "metrics")
-    expect_at_least(chart(page, "metrics/shop/orders").locator(".plot circle"), 1)
-    # The metrics of containers have no chart here.
-    expect(page.locator(".chart")).to_have_count(1)
-    add_rule(page)
-    action = dict(action="add_rule", rule="shop-orders-above", match="metrics/shop/orders", fire="> 62", by="page")
-    assert action.items() <= last_action(broker).items()
-
-
-def test_a_series_is_found_by_a_label_and_gets_a_chart_and_a_rule(page, broker):
+def test_promql_is_completed_and_its_error_is_shown(page, broker):
     send_series(broker)
-    wait_for(lambda: broker.http("/api/series?match=metrics/series/aklight/%23&limit=1").json()["records"])
-    open_view(page, "metrics")
-    rows = page.locator(".series tbody tr")
-    expect(rows).to_have_count(2)
-    expect(rows.filter(has_text="<b>Kuching")).to_be_visible()
-    page.fill(".series input", "ipoh WAIT")
-    expect(rows).to_have_text([re.compile(r"0\.004 seconds")])
-    rows.locator("button").click()
-    expect(page.locator(".chart")).to_contain_text('town="Ipoh"')
-    expect_at_least(page.locator(".chart .plot circle"), 1)
-    add_rule(page)
-    action = last_action(broker)
-    assert action["fire"] == "> 0.006" and action["match"].startswith("metrics/series/-/-/queue_wait_seconds/")
+    open_view(page, "#/explore")
+    expect(page.locator(".metrics")).to_contain_text("queue_wait_seconds")
+    editor = page.get_by_label("PromQL expression")
+    for text, option in (("queue_w", "queue_wait_seconds"), ("{to", 'town="'), ("Ip", 'Ipoh"')):
+        editor.press_sequentially(text)
+        expect(page.get_by_role("option").first).to_have_text(option)
+        editor.press("Tab")
+    editor.press("Enter")
+    expect(page.locator("main .error")).to_be_visible()
+    editor.fill(editor.input_value() + "}")
+    editor.press("Enter")
+    expect(page.locator(".series td")).to_have_text("0.004")
+    assert not unexpected_errors(page, ["status of 400"])
+    page.errors.clear()
+
+
+def test_a_view_shows_that_it_is_loading_or_has_failed(page):
+    requests = []
+    page.route("**/messages/queues", lambda route: requests.append(route))
+    go_to(page, "#/queues")
+    expect(page.locator(".loading")).to_be_visible()
+    requests[0].fulfill(status=503, json={"error": "no leader"})
+    expect(page.get_by_role("alert")).to_have_text("Error: no leader")
+    page.unroute("**/messages/queues")
+    expect(page.locator(".empty")).to_be_visible()
+    assert not unexpected_errors(page, ["status of 503"])
+    page.errors.clear()
 
 
 def test_the_cluster_view_shows_brokers_partitions_and_throughput(page):
-    open_view(page, "cluster")
+    open_view(page, "#/cluster")
     for text in ("alive", "partition 1", "Replica lag", re.compile(r"[1-9]\d* records/s")):
         expect(page.locator("main")).to_contain_text(text)
 
 
 def test_the_cluster_view_names_streams_and_limits_its_rows(page, broker):
     broker.http("/streams", json={"name": "clicks", "topics": ["clicks/#"], "partitions": 60})
-    open_view(page, "cluster")
+    open_view(page, "#/cluster")
     streams = page.locator(".partitions tbody td:nth-child(2)")
     expect(streams).to_have_text(["–", "default", "default", "audit", "state", "series", *["clicks"] * 44])
     expect(page.locator("main")).to_contain_text("metadata, 65 partitions")
-    expect(page.locator(".partitions")).to_contain_text("16 more partitions match")
+    expect(page.locator(".more")).to_contain_text("16 more")
     page.get_by_label("Search partitions and streams").fill("clicks 63")
     expect(page.locator(".partitions tbody th")).to_have_text(["partition 63"])
     broker.http("/streams/clicks", method="DELETE")
-    expect(page.locator(".partitions")).to_contain_text("No matching partitions")
+    expect(page.locator("main")).to_contain_text("No matching partitions")
 
 
 def test_the_queues_view_shows_counts_and_running_workers(page, broker):
-    open_view(page, "queues")
+    open_view(page, "#/queues")
     expect(page.locator(".empty:visible")).to_contain_text("aklight queue send")
     send_queue_and_workers(broker)
     expect(page.locator(".queues tbody tr > :nth-child(-n+7)")).to_have_text(["jobs", "3", "0", "0", "0", "0", "3"])
@@ -357,15 +400,14 @@ def test_the_queues_view_shows_counts_and_running_workers(page, broker):
 
 
 def test_a_container_becomes_stale_and_disappears_when_it_is_removed(page, broker, containers):
-    row = page.locator(".containers tbody tr", has_text="short-lived")
     containers.remove(SHORT_LIVED)
-    expect(row).to_contain_text("stale")
+    expect(row(page, "short-lived")).to_contain_text("stale")
     send(broker, [data.info(SHORT_LIVED, value=0, ts=now_ms() + 5000)])
-    expect(row).to_have_count(0)
+    expect(row(page, "short-lived")).to_have_count(0)
 
 
 def test_a_stale_host_can_be_removed_until_it_reports_again(page, broker):
-    card, topic = page.locator(".host", has_text="retired"), "metrics/docker/retired/cpu"
+    card, topic = row(page, "retired"), "metrics/docker/retired/cpu"
 
     def report(alert_state):
         alert = {"ts": now_ms(), "state": alert_state, "rule": "hot", "topic": topic, "severity": "warning"}
@@ -373,11 +415,11 @@ def test_a_stale_host_can_be_removed_until_it_reports_again(page, broker):
 
     report("firing")
     expect_firing(page, 4)
-    card.get_by_role("button", name="Remove").click()
+    expect(card).to_have_attribute("data-level", "critical")
+    use_dialog(page, "Remove", "Remove", within=card)
     for _ in ("live", "reloaded"):
         expect_connection(page, "live")
         expect(card).to_have_count(0)
-        expect_firing(page, 3)
         page.reload()
     report("ok")
     expect(card).to_be_visible()
@@ -387,10 +429,10 @@ def test_a_stale_host_can_be_removed_until_it_reports_again(page, broker):
 
 
 def test_the_page_reloads_if_a_script_fails_to_load(page, containers):
-    page.route("**/page/lib/store.js", lambda route: route.abort(), times=1)
+    page.route("**/page/lib/session.js", lambda route: route.abort(), times=1)
     page.reload()
     expect_connection(page, "live")
-    expect(page.locator(".containers tbody tr")).to_have_count(len(containers))
+    expect(page.locator(CONTAINER_ROWS)).to_have_count(len(containers))
     assert page.errors and not unexpected_errors(page, ["net::ERR_FAILED"])
     page.errors.clear()
 
@@ -400,7 +442,6 @@ def test_a_failed_request_is_retried(page):
     with page.expect_event("requestfailed"):
         go_to(page, f"#/c/{PRODUCER}/api")
     page.unroute("**/api/history*")
-    # The next periodic load would come only after 30 seconds.
     expect(page.locator(".plot path.line").nth(5)).to_be_attached(timeout=10000)
     assert page.errors and not unexpected_errors(page, ["net::ERR_FAILED"])
     page.errors.clear()
@@ -419,7 +460,7 @@ def test_the_page_reconnects_after_a_crash_of_the_broker(page, broker):
 
 
 def test_tabs_beyond_the_connection_limit_stay_live(page, broker):
-    """A browser opens at most six connections to a broker, so all tabs share one stream."""
+    """A browser opens at most six connections to a broker, so no tab may hold one."""
 
     def set_visibility(state):
         # Playwright keeps all pages visible.
@@ -443,14 +484,14 @@ def test_hosts_with_clock_skew_are_not_stale(page, broker):
         return check()
 
     def cards():
-        return {host: "".join(page.locator(".host", has_text=host).all_inner_texts()) for host in skews}
+        return {host: "".join(page.locator(".hosts tr", has_text=host).all_inner_texts()) for host in skews}
 
     wait_for(lambda: send_and_check(lambda: "clock 3 min behind" in cards()["slow"]), interval=0.5)
     wait_for(lambda: send_and_check(lambda: "clock 2 h ahead" in cards()["fast"]), interval=0.5)
     assert all(text and "no data" not in text for text in cards().values())
     lines = page.locator('.charts[data-minutes="5"] .plot path.line')
     for host in skews:
-        go_to(page, f"#/c/{host}/timed")
+        go_to(page, f"#/c/{host}/timed?last=5")
         page.reload()
         wait_for(lambda: send_and_check(lambda: lines.count() >= 4), interval=0.5)
         # All samples are less than two minutes old, so the line begins in the right half.
@@ -500,21 +541,21 @@ def test_malformed_records_do_not_affect_valid_ones(page, broker):
     page.reload()
     expect_connection(page, "live")
     wait_for_js(page, has_all)
-    for column in ("name", "state", "memory", "network", "disk", "pids", "restarts", "uptime", "cpu"):
+    for column in ("name", "memory", "network", "disk", "restarts", "uptime", "cpu"):
         page.click(f".containers th.{column} button")
     send(broker, malformed_records())
     go_to(page, "#/c/odd/thing")
     expect(page.locator(".events")).to_be_visible()
-    go_to(page, "#/alerts")
-    for text in ("container-oom", "ntfy returned 502"):
+    for view in ("h/odd", "alerts/history", "alerts/silences", "topics/messages?match=%23", "explore", "cluster"):
+        open_view(page, f"#/{view}")
+    for view, text in (("?search=report", "container-oom"), ("/deliveries?deliveries-rows=500", "ntfy returned 502")):
+        go_to(page, f"#/alerts{view}")
         expect(page.locator("main")).to_contain_text(text)
     go_to(page, "#/")
     wait_for_js(page, has_all)
     # A truncated URL.
     go_to(page, "#/c/%E0%A4%A/x")
-    expect(page.locator(".back")).to_contain_text("Overview")
-    # The view is redrawn twice in this time, which must not throw.
-    page.wait_for_timeout(1000)
+    expect(page.locator("h1")).to_have_text("x")
 
 
 @pytest.mark.parametrize(
@@ -558,8 +599,8 @@ def open_through_proxy(context, broker, containers, processes, tmp_path):
 
 
 def mute_first_alert(page):
-    open_view(page, "alerts")
-    page.get_by_role("button", name="Mute for 1 h").first.click()
+    open_view(page, "#/alerts")
+    page.get_by_role("button", name="Silence for 1 h").first.click()
 
 
 @pytest.mark.parametrize(
@@ -570,11 +611,9 @@ def mute_first_alert(page):
 def test_the_ui_works_behind_a_proxy(open_through_proxy, locations, path):
     page = open_through_proxy(locations, path)
     expect_connection(page, "live")
-    expect_at_least(page.locator(".containers tbody tr:visible"), 1)
+    expect_at_least(page.locator(CONTAINER_ROWS), 1)
     mute_first_alert(page)
-    expect(page.locator(".alerts").first).to_contain_text("muted until")
-    page.locator(".alerts").get_by_role("button", name="Unmute").click()
-    expect(page.locator(".alerts").first).not_to_contain_text("muted until")
+    expect_status(page, "Silenced for 1 h")
 
 
 def test_an_unknown_host_name_is_reported_with_the_flag_that_allows_it(open_through_proxy):
@@ -586,7 +625,7 @@ def test_an_unknown_origin_can_read_and_its_rejected_action_is_explained(open_th
     page = open_through_proxy(FORWARD, host="mon.example.com")
     expect_connection(page, "live")
     mute_first_alert(page)
-    expect(page.locator("main")).to_contain_text("--http-hosts mon.example.com")
+    expect_status(page, "--http-hosts mon.example.com")
 
 
 def test_a_proxy_that_requires_a_login_is_reported(open_through_proxy):
@@ -595,8 +634,8 @@ def test_a_proxy_that_requires_a_login_is_reported(open_through_proxy):
 
 
 def test_a_script_that_never_loads_is_reported_and_reloading_stops(open_through_proxy):
-    page = open_through_proxy(FORWARD + "location /page/lib/store.js { return 502; }")
-    expect(page.locator("#notice")).to_contain_text(re.compile(r"Failed to load \S+/store\.js"), timeout=40000)
+    page = open_through_proxy(FORWARD + "location /page/lib/session.js { return 502; }")
+    expect(page.locator("#notice")).to_contain_text(re.compile(r"Failed to load \S+/session\.js"), timeout=40000)
     page.evaluate("window.isSamePage = true")
     # This is longer than the longest delay before a reload.
     page.wait_for_timeout(5000)
@@ -605,6 +644,6 @@ def test_a_script_that_never_loads_is_reported_and_reloading_stops(open_through_
 
 def test_a_proxy_that_buffers_the_stream_is_reported_unless_the_stream_works(open_through_proxy):
     page = open_through_proxy("location / { proxy_pass BROKER; proxy_ignore_headers X-Accel-Buffering; }")
-    status = page.locator("#connection:text-is('live'), #notice:has-text('must not buffer')")
-    expect(status).to_be_visible(timeout=40000)
-    expect_at_least(page.locator(".containers tbody tr:visible"), 1)
+    expect_at_least(page.locator(CONTAINER_ROWS), 1)
+    go_to(page, "#/topics/messages?match=metrics/%23&mode=live")
+    expect(page.locator("main")).to_contain_text(re.compile("Live: the newest|must not buffer"), timeout=40000)

@@ -8,7 +8,17 @@ from playwright.sync_api import expect
 
 from support import sample_data as data
 from support import wait_for
-from support.browser import DESKTOP, PHONE, expect_connection, go_to, open_page, unexpected_errors
+from support.browser import (
+    DESKTOP,
+    PHONE,
+    expect_connection,
+    go_to,
+    open_page,
+    open_view,
+    press,
+    unexpected_errors,
+    use_dialog,
+)
 
 PASSWORD, NEW_PASSWORD = "correct horse", "battery staple"
 # A pattern may contain almost any character.
@@ -63,21 +73,20 @@ def screenshot(screenshots):
 
 
 def expect_logged_in(page, name):
-    expect(page.locator("#account span")).to_have_text(name)
+    expect(page.locator("#account")).to_have_text(name)
     expect_connection(page, "live")
 
 
 def row(page, kind, name):
-    return page.locator(f"[data-list='auth/{kind}'] tbody tr", has=page.locator("th", has_text=re.compile(f"^{name}")))
+    return page.locator(f"table.{kind} tbody tr", has=page.locator("th", has_text=re.compile(f"^{name}")))
 
 
-def secret(page, kind):
-    return page.input_value(f"[data-list='auth/{kind}'] .secret input")
+def secret(page):
+    """Returns the key or the link that a dialog shows."""
+    return page.inner_text("dialog .copy-box code")
 
 
-def submit(page, form, role=None, **values):
-    if role:
-        page.select_option(f"#{form} [name=role]", role)
+def submit(page, form, **values):
     for name, value in values.items():
         page.fill(f"#{form} [name={name}]", value)
     page.keyboard.press("Enter")
@@ -89,7 +98,7 @@ def status_without_session_header(page, path):
 
 def test_without_a_session_there_is_only_the_login_form(page, screenshot):
     expect(page.locator("#login")).to_be_visible()
-    expect(page.locator("nav")).to_be_hidden()
+    expect(page.locator("nav")).to_have_count(0)
     expect(page.locator(".login")).to_contain_text(re.compile("aklight .*login-link"))
     assert status_without_session_header(page, "api/last?match=%23") == 401
     screenshot(page, "login")
@@ -107,7 +116,7 @@ def test_a_link_logs_in_once(page, root_link):
     assert status_without_session_header(page, "auth/keys/producer") == 401
 
     # A used link does not end the session.
-    view = page.query_selector("main > *")
+    view = page.query_selector("#view > *")
     go_to(page, root_link)
     view.wait_for_element_state("hidden")
     expect_logged_in(page, "root")
@@ -121,26 +130,28 @@ def test_a_link_logs_in_once(page, root_link):
 
 
 def test_the_first_administrator_replaces_the_session_of_root(admin_page):
+    admin_page.click("#account")
     expect(row(admin_page, "sessions", "ada")).to_be_visible()
     expect(row(admin_page, "sessions", "root")).to_have_count(0)
 
 
 def test_a_key_is_created_and_deleted_and_a_revoked_session_loses_its_data(admin_page, broker, screenshot):
     page = admin_page
-    submit(page, "key", role="producer", key="web")
-    key = secret(page, "keys")
-    page.get_by_role("button", name="Copy").click()
-    expect(page.locator(".secret")).to_contain_text("Copied")
+    open_view(page, "#/access/keys")
+    use_dialog(page, "Add key", "Add", {"Name": "web", "Role": "producer"})
+    key = secret(page)
+    press(page, "Copy")
+    expect(page.locator("#status")).to_contain_text("Copied")
+    press(page, "Close")
     expect(row(page, "keys", "web")).to_be_visible()
     screenshot(page, "access")
     container = data.container("confidential", "debian:bookworm-slim", 5, 20)
     data.send(broker, data.records_at(data.now_ms(), [container]), key=key)
-    page.once("dialog", lambda dialog: dialog.accept())
-    row(page, "keys", "web").get_by_role("button", name="Delete").click()
+    use_dialog(page, "Delete", "Delete", within=row(page, "keys", "web"))
     expect(row(page, "keys", "web")).to_have_count(0)
 
     page.click("nav a[data-view=overview]")
-    expect(page.locator(".name-row .name")).to_have_text(["confidential"])
+    expect(page.locator(".containers th.name a")).to_have_text(["confidential"])
     for session in broker.http("/auth/sessions").json():
         broker.http(f"/auth/sessions/{session['id']}", method="DELETE")
     expect(page.locator("#login")).to_contain_text("You were logged out")
@@ -158,11 +169,13 @@ def test_a_password_logs_in_and_can_be_changed(admin_page, broker, screenshot):
     expect_logged_in(page, "ada")
     expect(page).to_have_url(re.compile("#/access$"))
 
-    page.click(".access summary")
+    page.click("#account")
     with page.expect_event("load"):
-        submit(page, "password", password=PASSWORD, new_password=NEW_PASSWORD)
+        use_dialog(page, "Change password", "Change", {"Current password": PASSWORD, "New password": NEW_PASSWORD})
     expect_logged_in(page, "ada")
-    page.evaluate("import('./page/lib/api.js').then(m => m.sendAlertAction({action: 'test', rule: '+', match: '#'}))")
+    open_view(page, "#/alerts/deliveries")
+    press(page, "Send test notification")
+    expect(page.locator("#status")).to_contain_text("It takes effect when a consumer is running")
     login = broker.http("/auth/login", json={"username": "ada", "password": NEW_PASSWORD}, key=None).json()
     [action] = broker.http("/api/last?match=actions/alerts", key=login["access_token"]).json()["records"]
     assert action["payload"]["by"] == "ada"
@@ -171,11 +184,12 @@ def test_a_password_logs_in_and_can_be_changed(admin_page, broker, screenshot):
 def test_a_user_with_custom_permissions_sees_only_what_they_allow(admin_page, broker, screenshot):
     page = admin_page
     broker.http("/metrics/shop/orders", b"41")
-    expect(page.locator("#user [name=permissions]")).to_be_hidden()
-    submit(page, "user", role="custom", username="bob")
-    expect(page.locator("#user .error")).to_contain_text("at least one permission")
-    submit(page, "user", permissions=f"read metrics/shop/#, {HOSTILE_PERMISSION}")
-    link = secret(page, "users")
+    use_dialog(page, "Add user", "Add", {"Username": "bob", "Role": "custom"})
+    expect(page.locator("dialog .error")).to_have_text("Permissions: write at least one permission")
+    page.keyboard.insert_text(f"read metrics/shop/#\n{HOSTILE_PERMISSION}")
+    press(page, "Add")
+    link = secret(page)
+    press(page, "Close")
     expect(row(page, "users", "bob").locator("code")).to_contain_text([HOSTILE_PERMISSION])
     expect(page.locator("main img")).to_have_count(0)
 
@@ -183,16 +197,16 @@ def test_a_user_with_custom_permissions_sees_only_what_they_allow(admin_page, br
         page.click("#logout")
     page.goto("about:blank")
     page.goto(link)
-    expect(page.locator("#account span")).to_have_text("bob")
+    expect(page.locator("#account")).to_have_text("bob")
     expect(page).to_have_url(f"{broker.url}/")
     expect(page.locator("main")).to_contain_text("Access denied: bob may not read")
     expect(page.locator(".notice:visible")).to_have_count(0)
     screenshot(page, "forbidden")
-    page.click("nav a[data-view=metrics]")
-    expect(page.locator(".chart")).to_contain_text("metrics/shop/orders")
+    page.click("nav a[data-view=explore]")
+    expect(page.locator(".custom-metrics")).to_contain_text("metrics/shop/orders")
     page.click("#account")
     expect(row(page, "sessions", "bob")).to_be_visible()
-    expect(page.locator("[data-list]")).to_have_count(1)
+    expect(page.locator(".tabs a")).to_have_text(["Your account"])
 
     # Swagger UI uses the session.
     operation = open_page(page.context, f"{broker.url}/docs").locator("[id$=get_auth_me]")

@@ -1,94 +1,88 @@
-// The table of containers. A container keeps its row as long as it is shown. The rows are sorted by a column, but only
-// every few seconds, so that they do not move under the pointer.
+// The table of containers. Those with problems come first, and the others are grouped by their Compose project.
 
-import { containerState } from '../lib/container_state.js';
-import { el, setAttribute, syncChildren } from '../lib/dom.js';
-import { COLUMNS } from './container_columns.js';
+import { el } from '../lib/dom.js';
+import { NO_VALUE, formatBytes, formatCount, formatDuration, formatPercent, formatRate, pluralize } from '../lib/format.js';
+import { loadHistory } from '../lib/history.js';
+import { entityLink } from '../lib/overview.js';
+import { now } from '../lib/session.js';
+import { decodeLevel } from '../lib/topics.js';
+import { currentParameters, poll } from '../lib/view_state.js';
+import { badge, link, meter, small, usageLevel } from './layout.js';
+import { SPARKLINE_MS, sparkline } from './sparkline.js';
+import { showMore, table } from './table.js';
 
-const RESORT_INTERVAL_MS = 3000;
+const PAGE_ROWS = 50;
+// The limit of `api/overview`.
+const MAX_ROWS = 1000;
+// The history of more containers than this is too large to load every few seconds.
+const MAX_SPARKLINES = 200;
+const SPARKLINE_INTERVAL_MS = 4000;
+const SORT_ORDERS = ['name', 'cpu', 'memory', 'network', 'disk', 'restarts', 'uptime'];
 
-export class ContainerTable {
-  constructor(store) {
-    this.store = store;
-    this.rows = new Map();
-    this.sortColumn = 'cpu';
-    this.isAscending = false;
-    this.isUserSorted = false;
-    this.sortedAt = 0;
-    this.headers = COLUMNS.map((column) => el('th', { scope: 'col', class: column.id },
-      el('button', { type: 'button', onclick: () => this.sortBy(column) }, column.title)));
-    this.body = el('tbody');
-    this.root = el('div', { class: 'scroll card' }, el('table', { class: 'containers' }, el('thead', {}, el('tr', {}, this.headers)), this.body));
-    this.markSortColumn();
-  }
-
-  sortBy({ id }) {
-    const isSameColumn = this.sortColumn === id;
-    this.isAscending = isSameColumn ? !this.isAscending : ['name', 'state'].includes(id);
-    this.sortColumn = id;
-    this.isUserSorted = true;
-    this.sortedAt = 0;
-    this.markSortColumn();
-    this.update(this.entities ?? []);
-  }
-
-  markSortColumn() {
-    COLUMNS.forEach(({ id }, index) => {
-      const order = id === this.sortColumn ? (this.isAscending ? 'ascending' : 'descending') : null;
-      setAttribute(this.headers[index], 'aria-sort', order);
-    });
-  }
-
-  /** Shows these containers. */
-  update(entities) {
-    this.entities = entities;
-    const firingCounts = this.store.firingCounts();
-    for (const entity of entities) this.row(entity).update(entity, this.store, firingCounts.get(keyOf(entity)) ?? 0);
-    const keys = new Set(entities.map(keyOf));
-    for (const key of [...this.rows.keys()]) if (!keys.has(key)) this.rows.delete(key);
-    const isNew = this.body.children.length !== entities.length || entities.some((entity) => !this.row(entity).root.isConnected);
-    if (isNew || performance.now() - this.sortedAt > RESORT_INTERVAL_MS) {
-      this.sortedAt = performance.now();
-      syncChildren(this.body, this.sort(entities).map((entity) => this.row(entity).root));
-    }
-  }
-
-  row(entity) {
-    const key = keyOf(entity);
-    if (!this.rows.has(key)) this.rows.set(key, new ContainerRow());
-    return this.rows.get(key);
-  }
-
-  sort(entities) {
-    const { key } = COLUMNS.find(({ id }) => id === this.sortColumn);
-    const keyed = entities.map((entity) => [key(entity, this.store), entity]);
-    const sign = this.isAscending ? 1 : -1;
-    // Failing containers come first until the user selects an order. Unknown values come last. Containers with equal
-    // values are sorted by name.
-    const isFailing = (entity) => !this.isUserSorted && containerState(entity, this.store).kind === 'bad';
-    return keyed.sort(([a, left], [b, right]) => {
-      if (isFailing(left) !== isFailing(right)) return isFailing(left) ? -1 : 1;
-      if (a === undefined || b === undefined) return Number(a === undefined) - Number(b === undefined) || byName(left, right);
-      return (a < b ? -sign : a > b ? sign : 0) || byName(left, right);
-    }).map(([, entity]) => entity);
-  }
+/** Returns the parameters of `api/overview` that the table keeps in the URL. */
+export function containerParameters() {
+  const { sort, reverse, containers } = currentParameters();
+  return { sort: SORT_ORDERS.includes(sort) ? sort : undefined, reverse: Boolean(reverse), containers: limitOf(containers, PAGE_ROWS) };
 }
 
-const keyOf = (entity) => `${entity.producer}/${entity.container}`;
-const byName = (left, right) => keyOf(left).localeCompare(keyOf(right));
+/** Returns the number of rows that a parameter asks for. */
+export const limitOf = (text, pageRows) => Math.min(MAX_ROWS, Math.max(0, Math.floor(Number(text))) || pageRows);
 
-class ContainerRow {
-  constructor() {
-    this.cells = COLUMNS.map((column) => column.createCell());
-    this.root = el('tr', {}, this.cells.map(({ cell }) => cell));
-    this.root.addEventListener('click', (event) => {
-      if (!event.target.closest('a')) this.root.querySelector('a').click();
-    });
-  }
+/** The button for further rows of a list of `api/overview`. */
+export function moreEntities(parameter, { items, matching }) {
+  if (items.length === MAX_ROWS && matching > MAX_ROWS) return el('p', { class: 'more muted' }, `${formatCount(matching - MAX_ROWS)} more. Use the filter to find them.`);
+  return showMore(parameter, items.length, matching - items.length, 2 * PAGE_ROWS);
+}
 
-  /** Shows a container and the number of its firing alerts. */
-  update(entity, store, alerts) {
-    this.cells.forEach((cell) => cell.update(entity, store, alerts));
-    setAttribute(this.root, 'data-stale', store.isStale(entity) ? '' : null);
-  }
+/** The state of a host or a container, in the color of its worst problem, with its firing alerts. */
+export function stateOf({ level, state, alerts, detail }) {
+  const rules = [...new Set(alerts.map(({ rule }) => rule))];
+  return [badge(level, state), detail && small(detail), rules.length > 0 && el('small', { class: 'firing', 'data-level': level }, rules.length > 2 ? pluralize(alerts.length, 'alert') : rules.join(', '))];
+}
+
+/** Returns for how long a container has been running, in milliseconds. */
+export const uptimeOf = ({ isRunning, info, clockOffset }) => (isRunning && info.started ? now() - info.started - clockOffset : undefined);
+
+function pollSparklines(host) {
+  return poll('sparklines', host, async () => {
+    const match = `metrics/docker/${host}/+/cpu|metrics/docker/${host}/+/memory`;
+    const { series, to } = await loadHistory({ match, from: now() - SPARKLINE_MS, to: now(), points: 45 });
+    return { to, points: new Map(series.map(({ topic, points }) => [topic, points])) };
+  }, SPARKLINE_INTERVAL_MS).value;
+}
+
+function groupOf({ level, info }) {
+  return ['critical', 'warning', 'info'].includes(level) ? 'Need attention' : info['com.docker.compose.project'] ?? 'Without a project';
+}
+
+/** `host` is the host of all containers, or + for several. */
+export function containerTable(containers, { host = '+', showsHost = false }) {
+  const history = containers.total <= MAX_SPARKLINES && containers.items.length > 0 && pollSparklines(host);
+  const usageCell = (entity, metric, value, limit, percent) => [
+    el('div', { class: 'pair' }, history && sparkline(metric, history.points.get(`metrics/docker/${entity.key}/${metric}`) ?? [], history.to, 5), el('span', {}, el('b', {}, value), small(limit))), meter(percent)];
+  const ratesCell = (metric, ...directions) => (entity) => directions.map(([label, field]) => {
+    const rate = entity.current(metric, field);
+    return el('div', { class: rate ? null : 'muted' }, rate === undefined ? NO_VALUE : `${label} ${formatRate(rate)}`);
+  });
+  const levelText = (level, text) => el('span', { 'data-level': level }, text);
+  const hasGroups = !containerParameters().sort && containers.items.some((entity) => groupOf(entity) !== 'Without a project');
+  return [table({
+    name: 'containers', rows: containers.items, pageRows: MAX_ROWS, key: ({ key }) => key, level: ({ level }) => level, group: hasGroups ? groupOf : undefined,
+    empty: containers.total ? 'No matching containers.' : 'No containers.',
+    columns: [
+      ['Container', (entity) => [link(entityLink(entity), entity.name), small([entity.info.image?.replace(/^(sha256:.{12}).*/, '$1'), showsHost && decodeLevel(entity.host)].filter(Boolean).join(' · '))], 'name', 'name'],
+      ['State', stateOf, 'state'],
+      ['CPU', (entity) => {
+        const cpus = entity.info.limit_cpus;
+        return usageCell(entity, 'cpu', formatPercent(entity.current('cpu')), cpus > 0 && `of ${cpus} CPU`, cpus > 0 ? entity.current('cpu', 'limit_percent') : undefined);
+      }, 'num cpu', 'cpu'],
+      ['Memory', (entity) => usageCell(entity, 'memory', formatBytes(entity.current('memory', 'bytes')),
+        entity.isRunning && (entity.info.limit_bytes > 0 ? `of ${formatBytes(entity.info.limit_bytes)}` : formatPercent(entity.current('memory'))), entity.current('memory')), 'num memory', 'memory'],
+      ['Network', ratesCell('network', ['↓', 'rx_bytes_s'], ['↑', 'tx_bytes_s']), 'num optional network', 'network'],
+      ['Disk I/O', ratesCell('disk', ['r', 'read_bytes_s'], ['w', 'written_bytes_s']), 'num optional disk', 'disk'],
+      ['PIDs', (entity) => levelText(usageLevel(100 * entity.current('pids') / entity.current('pids', 'limit')), formatCount(entity.current('pids'))), 'num optional pids'],
+      ['Restarts', (entity) => levelText(entity.number('restarts') > 0 && 'warning', formatCount(entity.number('restarts'))), 'num optional restarts', 'restarts'],
+      ['Uptime', (entity) => formatDuration(uptimeOf(entity)), 'num optional uptime', 'uptime'],
+    ],
+  }), moreEntities('containers', containers)];
 }

@@ -1,6 +1,6 @@
 // Requests to the broker that served this page, and the account for which they are sent.
 //
-// The error of a rejected request has its `status`. It has `isForbidden` if the account lacks a permission.
+// The error of a rejected request has its `status`, and the `field` that was wrong. It has `isForbidden` if the account lacks a permission.
 
 // The broker's root URL. A proxy may serve it below a path prefix.
 const BASE_URL = new URL('../..', import.meta.url);
@@ -9,12 +9,13 @@ const BASE_URL = new URL('../..', import.meta.url);
 // because a browser sends it to every port of the host, whereas this storage belongs to one origin.
 const SESSION_SECRET_KEY = `aklight session ${BASE_URL.pathname}`;
 
-const REQUEST_TIMEOUT_MS = 20000;
+// The broker waits up to 23 seconds for the result of a test notification.
+const REQUEST_TIMEOUT_MS = 30000;
 // The maximum number of attempts for a request that gets no connection. See reload.js for the reason.
 const MAX_ATTEMPTS = 4;
 const RETRY_DELAY_MS = 500;
 // How long a forbidden request is not retried. Each denial is an entry in the audit log.
-export const FORBIDDEN_CACHE_MS = 60000;
+const FORBIDDEN_CACHE_MS = 60000;
 // The requests that present a password or a link. Their status 401 says nothing about the session.
 const LOGIN_PATHS = ['auth/login', 'auth/link', 'auth/password'];
 
@@ -72,7 +73,7 @@ async function request(path, options) {
   // A response that is not JSON does not come from a broker.
   const error = new Error(body?.error ?? `a proxy responded instead of the broker, with status ${status}; if the proxy requires a login, reload the page`);
   if (status === 401 && body?.error && !LOGIN_PATHS.includes(path)) loggedOutListener(body.error);
-  throw Object.assign(error, { status, isForbidden: status === 403 && currentUser?.unlimited === false });
+  throw Object.assign(error, { status, field: body?.field, isForbidden: status === 403 && currentUser?.unlimited === false });
 }
 
 /** Returns an error that a user understands, for a request that got no response. */
@@ -83,9 +84,9 @@ function toUserError(error) {
 
 /** Sends a GET request. Parameters without a value are omitted. */
 export async function get(path, parameters = {}) {
-  const cacheKey = `${path} ${parameters.match}`;
+  const cacheKey = `${path} ${parameters.match ?? parameters.host ?? parameters.parent}`;
   if (forbiddenCache.has(cacheKey)) throw forbiddenCache.get(cacheKey);
-  const defined = Object.entries(parameters).filter(([, value]) => value !== undefined);
+  const defined = Object.entries(parameters).filter(([, value]) => (value ?? '') !== '');
   const query = new URLSearchParams(defined.map(([name, value]) => [name, String(value)]));
   try {
     return await getWithRetry(defined.length ? `${path}?${query}` : path);
@@ -101,7 +102,7 @@ export async function get(path, parameters = {}) {
 async function getWithRetry(path) {
   for (let attempt = 1; ; attempt += 1) {
     try {
-      return await request(path);
+      return await request(path, {});
     } catch (error) {
       if (!(error instanceof TypeError) || attempt === MAX_ATTEMPTS) throw toUserError(error);
     }
@@ -115,8 +116,15 @@ export function send(method, path, body) {
   return request(path, { method, ...content }).catch((error) => { throw toUserError(error); });
 }
 
-/** Sends an action, for example to acknowledge or mute an alert. */
-export function sendAlertAction(action) { return send('POST', 'api/alerts/actions', action); }
+/** Returns the settings of a kind, such as `channels`. */
+export const loadSettings = async (kind) => (await get(`settings/${kind}`)).settings;
 
-/** Hides a host (`producer`) or a `consumer` until it sends again. */
-export function forget(target) { return send('POST', 'api/forget', target); }
+/** Stores a setting, or deletes it if there are no `fields`. It fails if somebody has changed it since `revision`, which
+ * is 0 for a new one. */
+export function changeSetting(kind, { name, revision = 0 }, fields = undefined) {
+  if (/^\.{0,2}$/.test(name)) return Promise.reject(fieldError('name', 'write a name'));
+  return send(fields ? 'PUT' : 'DELETE', `settings/${kind}/${encodeURIComponent(name)}?revision=${revision}`, fields);
+}
+
+/** Returns an error about a field of a form, like those of the broker. */
+export const fieldError = (field, message) => Object.assign(new Error(message), { field });

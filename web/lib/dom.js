@@ -1,57 +1,80 @@
-// Creates and changes elements. Text is always inserted as text, never as markup, because a container may have any
-// name.
+// Describes elements, and makes the page match a description. Elements that stay are updated in place, so they keep the
+// focus, the selected text and what the user has typed.
+//
+// Text is always inserted as text, never as markup, because a container or a payload may have any name.
 
 const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
 
-function populate(element, properties, children) {
-  for (const [name, value] of Object.entries(properties ?? {})) {
-    if (value === undefined || value === null || value === false) continue;
-    if (name.startsWith('on')) element.addEventListener(name.slice(2), value);
+// A class, so that no JSON of a payload can pass for an element.
+class ElementDescription {
+  constructor(tag, properties, children) {
+    this.tag = tag;
+    this.properties = properties ?? {};
+    this.children = children;
+  }
+}
+
+/** @type {WeakMap<Node, ElementDescription>} */
+const descriptions = new WeakMap();
+
+/** Describes an element. `properties` has attributes, listeners (`onclick`), and these special names:
+ *
+ * - `key` identifies the element among siblings that change their order.
+ * - `currentValue` replaces what the user has typed into an input, each time it changes.
+ * - `widthPercent` is its width. The content security policy forbids the attribute `style`.
+ *
+ * A child is a description, a DOM node, a text, a number or a list of children. Null and booleans are skipped. */
+export function el(tag, properties, ...children) { return new ElementDescription(tag, properties, children); }
+
+/** Creates the DOM element of a description. */
+export function createElement(description, parent = null) {
+  const isSvg = description.tag === 'svg' || parent?.namespaceURI === SVG_NAMESPACE;
+  return update(isSvg ? document.createElementNS(SVG_NAMESPACE, description.tag) : document.createElement(description.tag), description);
+}
+
+function update(element, description) {
+  const [old, { properties }] = [descriptions.get(element)?.properties ?? {}, description];
+  descriptions.set(element, description);
+  for (const name of Object.keys({ ...old, ...properties })) {
+    const value = properties[name];
+    if (value === old[name] || name === 'key' || name === 'currentValue') continue;
+    // A result of false would cancel the event.
+    if (name.startsWith('on')) element[name] = value && ((event) => { value(event); });
+    else if (name === 'widthPercent') element.style.width = `${value}%`;
+    else if (value === undefined || value === null || value === false) element.removeAttribute(name);
     else element.setAttribute(name, value === true ? '' : value);
   }
-  element.append(...children.flat().filter((child) => child !== null && child !== undefined));
+  render(element, description.children);
+  if (properties.currentValue !== old.currentValue && element.value !== properties.currentValue) element.value = properties.currentValue;
   return element;
 }
 
-/** Creates an element with attributes, listeners (`onclick`) and children. */
-export function el(tag, properties, ...children) {
-  return populate(document.createElement(tag), properties, children);
-}
+const identityOf = ({ tag, properties }) => `${tag} ${properties.key ?? ''}`;
 
-/** Creates an SVG element in the same way. */
-export function svg(tag, properties, ...children) {
-  return populate(document.createElementNS(SVG_NAMESPACE, tag), properties, children);
-}
-
-/** Creates a text with a dot before it. The dot shows the kind (see `container_state.js`). */
-export function badge(kind, ...children) {
-  return el('span', { class: 'badge' }, el('i', { class: 'dot', 'data-kind': kind, 'aria-hidden': 'true' }), children);
-}
-
-/** Creates a table with these titles of columns. Rows are added to its `body`. */
-export function table(headers) {
-  const body = el('tbody');
-  const head = el('thead', {}, el('tr', {}, headers.map((header) => el('th', { scope: 'col' }, header))));
-  return { body, root: el('div', { class: 'scroll' }, el('table', {}, head, body)) };
-}
-
-/** Sets the text of an element, if it differs. */
-export function setText(element, text) {
-  if (element.textContent !== text) element.textContent = text;
-}
-
-/** Sets an attribute, if it differs. Null removes it. */
-export function setAttribute(element, name, value) {
-  if (value === null || value === undefined) element.removeAttribute(name);
-  else if (element.getAttribute(name) !== String(value)) element.setAttribute(name, value);
-}
-
-/** Arranges the children of `parent` in this order, and removes all others. Children that are in place are not
- * moved. */
-export function syncChildren(parent, children) {
-  const retained = new Set(children);
-  for (const child of [...parent.children]) if (!retained.has(child)) child.remove();
-  children.forEach((child, index) => {
-    if (parent.children[index] !== child) parent.insertBefore(child, parent.children[index] ?? null);
+/** Makes the children of `parent` match `children`. */
+export function render(parent, ...children) {
+  const reusable = new Map();
+  for (const node of [...parent.childNodes].reverse()) {
+    const identity = node.nodeType === Node.TEXT_NODE ? '' : descriptions.has(node) && !node.isExternal && identityOf(descriptions.get(node));
+    if (!reusable.has(identity)) reusable.set(identity, []);
+    reusable.get(identity).push(node);
+  }
+  const visible = children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== '' && typeof child !== 'boolean');
+  const nodes = visible.map((child) => {
+    if (child instanceof Node) return Object.assign(child, { isExternal: true });
+    if (child instanceof ElementDescription) {
+      const element = reusable.get(identityOf(child))?.pop();
+      return element ? update(element, child) : createElement(child, parent);
+    }
+    const [node, text] = [reusable.get('')?.pop() ?? new Text(), typeof child === 'object' ? JSON.stringify(child) : String(child)];
+    if (node.data !== text) node.data = text;
+    return node;
   });
+  const retained = new Set(nodes);
+  for (const node of [...parent.childNodes]) if (!retained.has(node)) node.remove();
+  let next = parent.firstChild;
+  for (const node of nodes) {
+    if (node === next) next = node.nextSibling;
+    else parent.insertBefore(node, next);
+  }
 }

@@ -1,85 +1,64 @@
-// The live stream of records. If it ends, is interrupted or becomes idle, it is reopened with exponential backoff.
-//
-// The stream is read with `fetch`, because an `EventSource` cannot send the session's header. If the stream is
-// rejected, the page learns the reason from its other requests.
-//
-// It runs in `stream_worker.js` for all tabs together, or in the page if the browser has no shared workers.
+// A live stream of records. It is read with `fetch`, because an `EventSource` cannot send the session's header.
 
-import { urlOf } from './api.js';
-import { SUBSCRIBED_TOPICS } from './topics.js';
+import { sessionHeaders, sleep, urlOf } from './api.js';
 
 const CONTENT_TYPE = 'text/event-stream';
+// The broker sends something at least every five seconds.
 const IDLE_TIMEOUT_MS = 12000;
-const BACKOFF_MS = [500, 1000, 2000, 4000];
+const RETRY_DELAY_MS = 2000;
+const IDLE_TEXT = 'the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live';
 
 export class EventStream {
   /** `onEvent` is called with the name and the data of each event. When the stream has ended, it is called with 'down'
-   * and the reason. `headers` are those of the session. */
-  constructor(onEvent, headers) {
+   * and the reason, and the stream is opened again. */
+  constructor(match, onEvent) {
+    this.url = urlOf(`api/live?payload=text&match=${encodeURIComponent(match)}`);
     this.onEvent = onEvent;
-    this.headers = headers;
-    this.failures = 0;
-    this.controller = null;
-    this.timer = 0;
+    this.run();
   }
 
-  async open() {
-    this.close();
-    this.controller = new AbortController();
-    const { signal } = this.controller;
+  async run() {
+    while (!this.isClosed) {
+      this.controller = new AbortController();
+      const reason = await this.read().catch(() => (this.controller.signal.aborted ? IDLE_TEXT : 'cannot connect to the broker'));
+      clearTimeout(this.timer);
+      this.controller.abort();
+      this.onEvent('down', reason);
+      await sleep(RETRY_DELAY_MS);
+    }
+  }
+
+  /** Dispatches events, and returns why the stream has ended. */
+  async read() {
     this.resetIdleTimer();
-    await this.read(signal);
-    if (!signal.aborted) this.reconnect('cannot connect to the broker');
-  }
-
-  /** Dispatches events until the stream ends or `signal` aborts it. */
-  async read(signal) {
-    const url = urlOf(`api/live?match=${encodeURIComponent(SUBSCRIBED_TOPICS.join('|'))}`);
-    const headers = { ...this.headers, Accept: CONTENT_TYPE };
-    const response = await fetch(url, { headers, signal, cache: 'no-store' }).catch(() => null);
-    if (!response?.ok || !response.headers.get('Content-Type')?.startsWith(CONTENT_TYPE)) return;
+    const response = await fetch(this.url, { headers: { ...sessionHeaders(), Accept: CONTENT_TYPE }, signal: this.controller.signal, cache: 'no-store' });
+    if (!response.ok) {
+      this.isClosed = response.status < 500 && response.status !== 429;
+      return (await response.json()).error;
+    }
     const [reader, decoder] = [response.body.getReader(), new TextDecoder()];
-    let incomplete = '';
-    for (;;) {
-      const { value } = await reader.read().catch(() => ({}));
-      if (!value) return;
+    for (let incomplete = ''; ;) {
+      const { value } = await reader.read();
+      if (!value) return 'the broker has closed the stream';
+      this.resetIdleTimer();
       const events = (incomplete + decoder.decode(value, { stream: true })).split('\n\n');
       incomplete = events.pop();
-      for (const event of events) if (!signal.aborted) this.dispatch(event.split('\n'));
+      for (const event of events) {
+        // The broker sends the name and the JSON on one line each.
+        const [name, data] = ['event:', 'data:'].map((prefix) => event.split('\n').find((line) => line.startsWith(prefix))?.slice(prefix.length).trim());
+        if (name === 'cut') return JSON.parse(data).error;
+        if (name) this.onEvent(name, JSON.parse(data));
+      }
     }
-  }
-
-  /** Handles one server-sent event. The broker sends its name and its JSON on one line each. */
-  dispatch(lines) {
-    const field = (prefix) => lines.find((line) => line.startsWith(prefix))?.slice(prefix.length).trim();
-    const name = field('event:');
-    if (!name) return;
-    const data = JSON.parse(field('data:'));
-    if (name === 'cut') {
-      this.reconnect(data.error);
-      return;
-    }
-    this.failures = 0;
-    this.resetIdleTimer();
-    this.onEvent(name, data);
-  }
-
-  close() {
-    clearTimeout(this.timer);
-    this.controller?.abort();
-    this.controller = null;
   }
 
   resetIdleTimer() {
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.reconnect('the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live'), IDLE_TIMEOUT_MS);
+    this.timer = setTimeout(() => this.controller.abort(), IDLE_TIMEOUT_MS);
   }
 
-  reconnect(reason) {
-    this.close();
-    const delay = BACKOFF_MS[Math.min(this.failures, BACKOFF_MS.length - 1)];
-    this.failures += 1;
-    this.timer = setTimeout(() => this.open(), delay);
-    this.onEvent('down', reason);
+  close() {
+    this.isClosed = true;
+    this.controller.abort();
   }
 }

@@ -16,7 +16,7 @@ function formatScaled(value, step, units) {
     value /= step;
     index += 1;
   }
-  const digits = index === 0 || value >= 100 ? 0 : value >= 10 ? 1 : 2;
+  const digits = index === 0 || Math.abs(value) >= 100 ? 0 : Math.abs(value) >= 10 ? 1 : 2;
   return `${value.toFixed(digits)} ${units[index]}`;
 }
 
@@ -36,7 +36,7 @@ export function formatCount(value) {
 }
 
 /** Formats a number with a noun: 1 rule, 2 rules. */
-export const pluralize = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;
+export const pluralize = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? '' : 's'}`;
 
 /** Formats a number briefly: large numbers with k, M or G, others with two decimal places or two digits. */
 export function formatCompact(value) {
@@ -74,3 +74,26 @@ export function formatTime(ms) {
   if (date.toDateString() === new Date().toDateString()) return time;
   return `${date.toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })} ${time}`;
 }
+
+/** Converts between a number and the text that a user writes for it in a form. `format` is exact, so that saving a form
+ * does not change what the user has left alone. An empty text stands for null, and `parse` returns NaN for a wrong one. */
+function quantity(units, example) {
+  return {
+    example,
+    format(value) {
+      const [unit, size] = Object.entries(units).find(([, candidate]) => value % candidate === 0) ?? [];
+      return isKnown(value) ? (value === 0 ? '0' : `${value / size}${unit}`) : '';
+    },
+    parse(text) {
+      const [, number, unit] = text.trim().match(/^(\d+(?:\.\d+)?) *([a-z]*)$/i) ?? [];
+      const value = Number(number) * (Number(number) === 0 ? 0 : Object.entries(units).find(([name]) => name === unit)?.[1]);
+      // Rounding could turn a small limit into 0, which stands for none.
+      return text.trim() ? (Number.isSafeInteger(value) ? value : NaN) : null;
+    },
+  };
+}
+
+/** Milliseconds, bytes, and whole numbers. */
+export const DURATION = quantity({ d: 86400000, h: 3600000, m: 60000, s: 1000, ms: 1 }, 'a duration, as in 30s, 5m, 12h or 7d');
+export const SIZE = quantity({ TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 }, 'a size, as in 500MiB or 20GiB');
+export const COUNT = quantity({ '': 1 }, 'a whole number');

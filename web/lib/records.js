@@ -3,11 +3,11 @@
 
 const STRING_FIELDS = new Set(['unit', 'state', 'health', 'event', 'image', 'id', 'source', 'rule', 'topic', 'severity', 'text',
   'acknowledged_by', 'consumer', 'reference', 'to', 'status', 'reason', 'action', 'match', 'by', 'instance', 'mount', 'network', 'formerly', 'renamed', 'last_output',
-  'health_output', 'engine_error', 'fire', 'for', 'breaker']);
+  'health_output', 'engine_error', 'fire', 'for', 'breaker', 'os', 'kernel', 'version', 'type']);
 const TIMESTAMP_FIELDS = new Set(['ts', 'since', 'created', 'started', 'last_ts', 'until', 'muted_until']);
 const NUMBER_LIST_FIELDS = new Set(['last_cpu', 'last_memory', 'last_memory_bytes']);
-const STRING_LIST_FIELDS = new Set(['channels']);
-const REQUIRED_FIELDS = { alerts: ['state', 'rule', 'topic'], actions: ['action', 'rule', 'match'], deliveries: ['status'], events: ['event'], workers: ['breaker'] };
+const STRING_LIST_FIELDS = new Set(['channels', 'rule_names']);
+const REQUIRED_FIELDS = new Map([['alerts', ['state', 'rule', 'topic']], ['deliveries', ['status']], ['events', ['event']], ['workers', ['breaker']]]);
 // The latest time that a date can represent, the largest number that a chart can show, and the maximum length of a list
 // and of a text.
 const MAX_TIMESTAMP = 8.64e15;
@@ -26,7 +26,7 @@ function isValidField(name, value) {
   if (NUMBER_LIST_FIELDS.has(name)) return Array.isArray(value) && value.length > 0 && value.length <= MAX_LIST_LENGTH && value.every(isNumber);
   if (STRING_LIST_FIELDS.has(name)) return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((item) => typeof item === 'string');
   if (name === 'mutes') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((mute) => hasValidFields(mute, 'rule', 'match', 'by', 'until', 'reason'));
-  if (name === 'added') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((rule) => hasValidFields(rule, 'rule', 'match', 'fire', 'by'));
+  if (name === 'top') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every(Array.isArray);
   if (name === 'rule_warnings') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((warning) => hasValidFields(warning, 'text', 'error'));
   // Fields with a dot in their names are labels. The limit of a rule may be a word.
   if (STRING_FIELDS.has(name) || name.includes('.') || (name === 'limit' && !isNumber(value))) return typeof value === 'string';
@@ -38,14 +38,19 @@ function hasValidFields(object, ...names) {
   return object !== null && typeof object === 'object' && names.every((name) => name in object && isValidField(name, object[name]));
 }
 
+/** Returns the fields of an object that can be shown. @returns {Record<string, any>} */
+export function validFields(payload) {
+  const fields = Object.entries(payload).filter(([name, value]) => isValidField(name, value));
+  return Object.fromEntries(fields.map(([name, value]) => [name, typeof value === 'string' ? value.slice(0, MAX_TEXT_LENGTH) : value]));
+}
+
 /** Returns a record with the fields that can be shown, or null if the record cannot be shown. */
 export function parseRecord({ topic, time, payload: raw }) {
   // The payload may be just a number.
   const payload = typeof raw === 'number' ? { value: raw } : raw;
   if (payload === null || typeof payload !== 'object') return null;
-  const fields = Object.entries(payload).filter(([name, value]) => isValidField(name, value));
-  const valid = Object.fromEntries(fields.map(([name, value]) => [name, typeof value === 'string' ? value.slice(0, MAX_TEXT_LENGTH) : value]));
-  const required = REQUIRED_FIELDS[topic.split('/')[0]] ?? [];
+  const valid = validFields(payload);
+  const required = REQUIRED_FIELDS.get(topic.split('/')[0]) ?? [];
   return required.every((name) => name in valid) ? { topic, time, payload: valid } : null;
 }
 

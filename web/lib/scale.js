@@ -42,3 +42,13 @@ export function gapThreshold(points, minimum) {
   const distances = points.slice(1).map(([time], n) => time - points[n][0]).sort((a, b) => a - b);
   return Math.max(minimum, 3 * (distances[distances.length >> 1] ?? 0));
 }
+
+/** Splits points into the parts of a line, between which it has gaps. */
+export function splitAtGaps(points, minimum) {
+  const [segments, maxGap] = [[], gapThreshold(points, minimum)];
+  points.forEach((point, index) => {
+    if (index === 0 || point[0] - points[index - 1][0] > maxGap) segments.push([]);
+    segments.at(-1).push(point);
+  });
+  return segments;
+}

@@ -1,8 +1,4 @@
-// Topics, and the filter that users type to find them.
-
-/** The topics of containers and their hosts, and all topics that the UI subscribes to. */
-export const DOCKER_TOPICS = ['metrics/docker/#', 'info/docker/#', 'events/docker/#'].join('|');
-export const SUBSCRIBED_TOPICS = [DOCKER_TOPICS, 'alerts/#', 'deliveries/#', 'actions/alerts', 'consumers/+'];
+// The names of topics.
 
 /** Decodes the escapes in a level of a topic: % and two hexadecimal digits stand for a byte. */
 export function decodeLevel(name) {
@@ -33,47 +29,11 @@ export function parseTopic(topic) {
   return rest.length === 1 ? { kind, producer, container: rest[0] } : {};
 }
 
-const isPattern = (text) => /[/+#]/.test(text);
-
-// Whether a level of a topic matches a level of a pattern. Within a level, + and # stand for any characters, so that
-// web-# matches web-1. This is not done by a regular expression, because patterns also come from records, and one with
-// many wildcards could cause catastrophic backtracking.
-function matchesLevel(pattern, level) {
-  const [first, ...parts] = pattern.split(/[+#]/);
-  if (parts.length === 0) return level === first;
-  const last = parts.pop();
-  let index = first.length;
-  for (const part of parts) {
-    const found = level.indexOf(part, index);
-    if (found < 0) return false;
-    index = found + part.length;
-  }
-  return level.startsWith(first) && level.endsWith(last) && index <= level.length - last.length;
-}
-
-/** Whether a topic matches a pattern. In addition to the broker's patterns, # may end a level: web-# matches every
- * level that begins with web-, and all levels below it. */
+/** Whether a pattern covers a topic or another pattern: + stands for one level, and a last # for all further levels. */
 export function matchesTopic(pattern, topic) {
-  const patternLevels = pattern.split('/');
-  const levels = topic.split('/');
-  for (let index = 0; index < patternLevels.length; index += 1) {
-    const isLast = index === patternLevels.length - 1;
-    if (isLast && patternLevels[index] === '#') return levels.length >= index;
-    if (isLast && patternLevels[index].endsWith('#')) return levels.length > index && matchesLevel(patternLevels[index], levels[index]);
-    if (index >= levels.length || !matchesLevel(patternLevels[index], levels[index])) return false;
-  }
-  return patternLevels.length === levels.length;
-}
-
-/** Returns a predicate for items that have `topics` and `words`. A topic pattern must match one of the topics. Any
- * other text matches if each of its words occurs in `words`. */
-export function compileFilter(text) {
-  const query = text.trim();
-  if (!query) return () => true;
-  if (isPattern(query)) return ({ topics }) => topics.some((topic) => matchesTopic(query, topic));
-  const words = query.toLowerCase().split(/\s+/);
-  return (item) => {
-    const searchable = item.words.join(' ').toLowerCase();
-    return words.every((word) => searchable.includes(word));
-  };
+  const [patternLevels, levels] = [pattern.split('/'), topic.split('/')];
+  const isOpen = patternLevels.at(-1) === '#';
+  const fixedLevels = isOpen ? patternLevels.slice(0, -1) : patternLevels;
+  return (isOpen ? levels.length >= fixedLevels.length : levels.length === fixedLevels.length)
+    && fixedLevels.every((level, index) => level === levels[index] || (level === '+' && levels[index] !== '#'));
 }

@@ -1,214 +1,159 @@
-// The view of access control: the current account, the sessions, and for administrators the users and keys.
+// The view of access control: the current account, the sessions, and for administrators the users, keys and audit log.
 //
 // The broker decides what an account may see and change. This view only omits what would be denied.
 
-import { field, form, secretBox } from '../components/forms.js';
-import { currentUser, get, isAuthRequired, send } from '../lib/api.js';
-import { el, setText, table } from '../lib/dom.js';
-import { formatTime } from '../lib/format.js';
+import { confirmButton, formButton, infoDialog } from '../components/dialog.js';
+import { copyBox, field, form } from '../components/form.js';
+import { badge, buttons, card, emptyState, filterBySearch, heading, link, muted, properties, searchInput, small, tabs, whenLoaded } from '../components/layout.js';
+import { actionButton } from '../components/status_message.js';
+import { table } from '../components/table.js';
+import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import { currentUser, fieldError, get, isAuthRequired, send } from '../lib/api.js';
+import { el } from '../lib/dom.js';
+import { COUNT, SIZE, formatTime } from '../lib/format.js';
+import { may } from '../lib/session.js';
+import { currentParameters, linkWith, poll, retain } from '../lib/view_state.js';
 import { logIn, logOut, reloadTabs } from './login.js';
 
-const POLL_INTERVAL_MS = 10000;
-// The maximum number of rows of a list. The command line shows all.
-const MAX_ROWS = 500;
+const LIST_INTERVAL_MS = 10000;
+const MAX_AUDIT_RECORDS = 1000;
 const ROOT = 'root';
-const ROLES = ['viewer', 'admin', 'producer', 'consumer', 'custom'];
-
-const isAdministrator = () => currentUser.unlimited || currentUser.permissions.some((permission) => /^admin( |$)/.test(permission));
-const card = (title, ...children) => el('section', { class: 'card padded access' }, el('h2', {}, title), ...children);
-const permissionList = (permissions) => el('span', { class: 'permissions' }, permissions.length ? permissions.map((permission) => el('code', {}, permission)) : 'no permissions');
-const newPasswordField = (label, name, required) => field(label, { name, type: 'password', autocomplete: 'new-password', minlength: 8, required });
-
-/** Creates the list of roles, and the field for permissions that the style sheet shows for the role `custom`. */
-const roleFields = () => [
-  el('label', { class: 'field' }, 'Role', el('select', { name: 'role' }, ROLES.map((role) => el('option', { value: role }, role)))),
-  field('Permissions (comma-separated)', { name: 'permissions', placeholder: 'write metrics/shop/#' }),
+/** The choices of the list of roles: a value, a title, and the permissions.
+ * @type {[string, string, string[]][]} */
+const ROLES = [
+  ['viewer', 'Viewer: sees metrics, alerts and topics', ['viewer']],
+  ['operator', 'Operator: also handles alerts and rules', ['viewer', 'write actions/alerts']],
+  ['admin', 'Admin: may do everything', ['admin']],
+  ['producer', 'Producer: sends metrics', ['producer']],
+  ['consumer', 'Consumer: evaluates rules', ['consumer']],
+  ['custom', 'Custom permissions', []],
 ];
 
-/** Returns the role or the permissions that were entered in `roleFields`. */
-function permissionsOf(values) {
-  const { role, permissions } = values;
-  const list = role === 'custom' ? permissions.split(',').map((permission) => permission.trim()).filter(Boolean) : [role];
-  if (list.length === 0) throw new Error('a custom role needs at least one permission');
+const isAdministrator = () => currentUser.unlimited || currentUser.permissions.some((permission) => /^admin( |$)/.test(permission));
+const pollList = (kind) => poll(`/${kind}`, null, () => get(`auth/${kind}`), LIST_INTERVAL_MS);
+const permissionList = (permissions) => el('span', { class: 'permissions' }, permissions.length ? permissions.map((permission) => el('code', {}, permission)) : 'no permissions');
+const newPasswordField = (name, label, options) => field(name, label, { type: 'password', autocomplete: 'new-password', minlength: 8, ...options });
+
+/** Whether somebody is logged in as root, and the cluster has no user yet. */
+export const needsFirstUser = () => isAuthRequired() && currentUser.name === ROOT && pollList('users').value?.length === 0;
+
+const grantFields = ({ role }) => [
+  field('role', 'Role', { options: ROLES }),
+  role === 'custom' && field('permissions', 'Permissions', { rows: 4, help: 'One on each line: read, write, work or admin and a pattern, as in “write metrics/shop/#”; a role; or “machine NAME” for the agent of a host' }),
+];
+const LIMIT_FIELDS = [field('requests_per_second', 'Requests a second', { quantity: COUNT, help: 'Empty for no limit' }), field('bytes_per_second', 'Bytes a second', { quantity: SIZE }), field('connections', 'Connections', { quantity: COUNT })];
+
+function permissionsOf({ role = '', permissions: text = '' }) {
+  const list = role === 'custom' ? text.split('\n').map((line) => line.trim()).filter(Boolean) : ROLES.find(([name]) => name === role)[2];
+  if (list.length === 0) throw fieldError('permissions', 'write at least one permission');
   return list;
 }
 
-/** Returns whether somebody is logged in as root, and the cluster has no user yet. */
-export async function needsFirstUser() {
-  return isAuthRequired() && currentUser.name === ROOT && (await get('auth/users')).length === 0;
+const showKey = ({ name, key }) => infoDialog(`Key ${name}`, copyBox('Treat it like a password.', key));
+
+async function showLoginLink(username) {
+  const created = await send('POST', 'auth/links', { username });
+  infoDialog(`Login link for ${username}`, copyBox('It can be used once, and expires in one hour.', created.link));
 }
 
-/** A card with a table of sessions, users or keys. */
-class AccessList {
-  /** `cells` returns the cells of one row. */
-  constructor({ title, path, headers, cells }) {
-    this.path = path;
-    this.cells = cells;
-    this.table = table([...headers, '']);
-    this.note = el('p', { class: 'muted', role: 'status' });
-    this.errorLine = el('p', { class: 'error', role: 'alert' });
-    this.secretSlot = el('div');
-    this.table.root.hidden = true;
-    this.root = card(title, this.table.root, this.note, this.errorLine, this.secretSlot);
-    this.root.dataset.list = path;
+function accountButtons(kind, { name, permissions, limits, built_in: isBuiltIn }) {
+  const path = `auth/${kind}/${encodeURIComponent(name)}`;
+  const role = ROLES.find(([, , granted]) => String(granted) === String(permissions))?.[0] ?? 'custom';
+  const fields = (values) => [...grantFields(values), LIMIT_FIELDS, kind === 'users' && newPasswordField('password', 'New password', { help: 'Empty to keep it. A new one ends the user’s sessions' })];
+  async function submit({ role: newRole, permissions: text, password, ...newLimits }) {
+    await send('PATCH', path, { permissions: permissionsOf({ role: newRole, permissions: text }), limits: newLimits, password: password || undefined });
+    return `${name} is changed.`;
   }
-
-  async load() {
-    const requestToken = {};
-    this.requestToken = requestToken;
-    try {
-      const items = await get(this.path);
-      if (this.requestToken === requestToken) this.render(items);
-    } catch (error) {
-      setText(this.note, `Update failed: ${error.message}`);
-    }
-  }
-
-  render(items) {
-    setText(this.note, items.length > MAX_ROWS ? `${items.length - MAX_ROWS} more not shown.` : items.length ? '' : 'None yet.');
-    this.table.root.hidden = items.length === 0;
-    // Unchanged rows are kept, so that a button does not lose the focus.
-    const json = JSON.stringify(items);
-    if (json === this.renderedJson) return;
-    this.renderedJson = json;
-    this.table.body.replaceChildren(...items.slice(0, MAX_ROWS).map((item) => {
-      const [name, ...others] = this.cells(item);
-      return el('tr', {}, el('th', { scope: 'row' }, name), others.map((cell) => el('td', {}, cell)));
-    }));
-  }
-
-  /** Shows a key or a link until the user hides it or leaves the view. */
-  reveal(title, text) {
-    this.secretSlot.replaceChildren(secretBox(title, text));
-    this.secretSlot.scrollIntoView({ block: 'nearest' });
-  }
+  return buttons(
+    formButton('Edit', () => ({ title: `Edit ${name}`, fields, values: { ...limits, role, permissions: permissions.join('\n') }, button: 'Save', submit })),
+    kind === 'users' ? actionButton('Login link', () => showLoginLink(name)) : [
+      actionButton('Show', async () => showKey(await get(path))),
+      confirmButton('Renew', `Give ${name} a new secret? Clients with the old one are refused at once.`, async () => showKey(await send('PATCH', path, { renew: true })))],
+    !isBuiltIn && confirmButton('Delete', `Delete ${name}? Its access is revoked immediately.`, () => send('DELETE', path)));
 }
 
-export class AccessView {
-  constructor() {
-    this.title = 'Access';
-    this.lists = [];
-    this.root = el('div', { class: 'stack-large narrow' }, el('h1', { class: 'visually-hidden' }, 'Access'));
-    if (!isAuthRequired()) {
-      this.root.append(el('p', { class: 'message' }, currentUser ? 'Authentication is disabled on this broker.' : 'Waiting for the broker.'));
-      return;
-    }
-    this.lists = [this.sessionList(), ...(isAdministrator() ? [this.userList(), this.keyList()] : [])];
-    this.root.append(this.accountCard(), ...this.lists.map(({ root }) => root));
-    needsFirstUser().then((isNeeded) => isNeeded && this.root.prepend(this.firstUserCard()), () => {});
-    this.load();
-    this.timer = setInterval(() => this.load(), POLL_INTERVAL_MS);
+function accountsCard(kind, title, addButton) {
+  const noteOf = (account) => (account.built_in ? `built-in: used by AKLight’s ${account.name}` : kind === 'users' && !account.has_password && 'no password');
+  const limitsOf = ({ limits }) => Object.entries(limits).map(([name, limit]) => small(`${limit} ${name.replaceAll('_', ' ')}`));
+  return card([title, addButton], whenLoaded(pollList(kind), (accounts) => table({
+    name: kind, rows: filterBySearch(accounts, ({ name, permissions }) => `${name} ${permissions}`), key: ({ name }) => name, empty: accounts.length ? 'Nothing matches.' : 'None yet.',
+    columns: [['Name', (account) => [account.name, small(noteOf(account))], 'name'], ['Permissions', (account) => [permissionList(account.permissions), limitsOf(account)], 'text'], ['', (account) => accountButtons(kind, account)]],
+  })));
+}
+
+function usersView() {
+  const fields = (values) => [field('username', 'Username', { required: true }), newPasswordField('password', 'Password', { help: 'Empty for a login link' }), ...grantFields(values)];
+  async function submit({ username, password, ...values }) {
+    const { name } = await send('POST', 'auth/register', { username, password: password || undefined, permissions: permissionsOf(values) });
+    return password ? `${name} is added.` : showLoginLink(name);
   }
+  return accountsCard('users', 'Users', formButton('Add user', () => ({ fields, button: 'Add', submit }), { class: 'primary' }));
+}
 
-  load() { return Promise.all(this.lists.map((list) => list.load())); }
+function keysView() {
+  const submit = async ({ id, ...values }) => showKey(await send('POST', 'auth/keys', { id, permissions: permissionsOf(values) }));
+  return accountsCard('keys', 'Keys', formButton('Add key', () => ({ fields: (values) => [field('id', 'Name', { required: true }), ...grantFields(values)], button: 'Add', submit }), { class: 'primary' }));
+}
 
-  /** Creates a button. The error of `action` is shown in the element `errorLine`. */
-  button(text, { errorLine }, action) {
-    const onclick = async () => {
-      setText(errorLine, '');
-      try { await action(); } catch (error) { setText(errorLine, `Error: ${error.message}`); }
-      this.load();
-    };
-    return el('button', { type: 'button', onclick }, text);
-  }
+/** Prompts root to create an administrator, and then continues as that user. */
+function firstUserCard() {
+  const submit = async ({ username, password }) => {
+    const { session } = currentUser;
+    await send('POST', 'auth/register', { username, password, permissions: ['admin'] });
+    await logIn(username, password);
+    // If this fails, root's session stays in the list, where it can be ended.
+    await send('DELETE', `auth/sessions/${encodeURIComponent(session)}`).catch(() => {});
+    reloadTabs();
+  };
+  const fields = [field('username', 'Username', { autocomplete: 'username', required: true }), newPasswordField('password', 'Password', { required: true, help: 'At least 8 characters' })];
+  return card('Create an admin account', muted('You are logged in as root with a login link. With your own account, you log in with a password, and the audit log shows your name.'),
+    retain('first user', () => form({ id: 'first', fields, button: 'Create and log in', submit })));
+}
 
-  deleteButton(list, name) {
-    return this.button('Delete', list, () => confirm(`Delete ${name}? Its access is revoked immediately.`) && send('DELETE', `${list.path}/${encodeURIComponent(name)}`));
-  }
+function passwordButton(username) {
+  const submit = async (passwords) => {
+    await send('POST', 'auth/password', { username, ...passwords });
+    // A new password ends all sessions of the user, and this one too.
+    await logIn(username, passwords.new_password);
+    reloadTabs();
+  };
+  const fields = [
+    el('p', { class: 'muted wide' }, 'This logs you out in all other browsers. If you have no password yet, an administrator sets the first one.'),
+    // A password manager needs the name to know which of its entries changes.
+    el('input', { name: 'username', autocomplete: 'username', value: username, hidden: true }),
+    field('password', 'Current password', { type: 'password', autocomplete: 'current-password', required: true }), newPasswordField('new_password', 'New password', { required: true, help: 'At least 8 characters' }),
+  ];
+  return formButton('Change password', () => ({ fields, button: 'Change', submit }));
+}
 
-  /** Prompts root to create an administrator, and then continues as that user. */
-  firstUserCard() {
-    const submit = async ({ username, password }) => {
-      const { session } = currentUser;
-      await send('POST', 'auth/register', { username, password, rights: ['admin'] });
-      await logIn(username, password);
-      // If this fails, root's session stays in the list, where it can be ended.
-      await send('DELETE', `auth/sessions/${encodeURIComponent(session)}`).catch(() => {});
-      reloadTabs();
-    };
-    const fields = [field('Username', { name: 'username', autocomplete: 'username', required: true }), newPasswordField('Password (at least 8 characters)', 'password', true)];
-    return card('Create an admin account',
-      el('p', { class: 'muted' }, 'You are logged in as root with a login link. With your own account, you log in with a password, and the audit log shows your name.'),
-      form({ id: 'first', fields, button: 'Create and log in', submit }));
-  }
+function accountView() {
+  const { name, unlimited, permissions, session } = currentUser;
+  const revoke = (id) => (id === session ? logOut() : send('DELETE', `auth/sessions/${encodeURIComponent(id)}`));
+  return [
+    card(['Your account', name !== ROOT && passwordButton(name)], properties([['Name', name], ['Permissions', unlimited ? 'all' : permissionList(permissions)]])),
+    card('Sessions', whenLoaded(pollList('sessions'), (rows) => table({
+      name: 'sessions', rows, key: ({ id }) => id,
+      columns: [['User', (row) => [row.name, row.id === session && small('this browser')], 'name'], ['Since', ({ since }) => formatTime(since * 1000), 'num'], ['From', ({ from }) => from], ['', ({ id }) => actionButton('Revoke', () => revoke(id))]],
+    }))),
+  ];
+}
 
-  accountCard() {
-    const errorLine = el('p', { class: 'error', role: 'alert' });
-    const permissions = currentUser.unlimited ? el('span', { class: 'muted' }, 'all permissions') : permissionList(currentUser.permissions);
-    return card('Your account', el('div', { class: 'current-user' }, el('b', {}, currentUser.name), permissions, this.button('Log out', { errorLine }, logOut)), errorLine, currentUser.name === ROOT ? null : this.passwordForm());
-  }
+function auditView() {
+  const [range, { before }] = [selectedRange(1440), currentParameters()];
+  const log = pollRange('audit', before, range, ({ from, to }) => get('api/records', { match: '$SYS/audit', from, to: range.last ? undefined : to, before, limit: MAX_AUDIT_RECORDS }));
+  return card(['Audit log', timeRangePicker(range)], whenLoaded(log, ({ records, next }) => [table({
+    name: 'audit', rows: filterBySearch(records.map(({ payload }) => payload), ({ who, from, action, reason, allowed }) => `${who} ${from} ${action} ${reason ?? ''} ${allowed ? 'allowed' : 'refused'}`), empty: 'No matching entries in this time.',
+    columns: [
+      ['Time', ({ ts }) => formatTime(ts), 'num'], ['Account', ({ who, from }) => [who ?? 'not logged in', small(from)], 'num'], ['Action', ({ action }) => action, 'text'],
+      ['Result', ({ allowed, reason, omitted }) => [badge(allowed ? 'ok' : 'warning', allowed ? 'allowed' : 'refused'), small(reason), omitted > 0 && small(`${omitted} earlier entries were omitted`)], 'text'],
+    ],
+  }), buttons(before && link(linkWith({ before: '' }), 'Newest'), next && link(linkWith({ before: next }), 'Older'))]));
+}
 
-  passwordForm() {
-    const username = currentUser.name;
-    const submit = async (passwords) => {
-      await send('POST', 'auth/password', passwords);
-      // A new password ends all sessions of the user, and this one too.
-      await logIn(username, passwords.new_password);
-      reloadTabs();
-    };
-    const fields = [
-      // A password manager needs the name to know which of its entries changes.
-      el('input', { name: 'username', autocomplete: 'username', value: username, hidden: true }),
-      field('Current password', { name: 'password', type: 'password', autocomplete: 'current-password', required: true }),
-      newPasswordField('New password (at least 8 characters)', 'new_password', true),
-    ];
-    return el('details', {}, el('summary', {}, 'Change password'),
-      el('p', { class: 'muted' }, 'This logs you out in all other browsers. If you have no password yet, an administrator sets the first one.'),
-      form({ id: 'password', fields, button: 'Change', submit }));
-  }
-
-  sessionList() {
-    const cells = ({ id, name, from, since }) => [
-      [name, id === currentUser.session ? el('small', {}, 'this browser') : null],
-      [formatTime(since * 1000), el('small', {}, `from ${from}`)],
-      this.button('Revoke', list, () => (id === currentUser.session ? logOut() : send('DELETE', `auth/sessions/${encodeURIComponent(id)}`))),
-    ];
-    const list = new AccessList({ title: 'Sessions', path: 'auth/sessions', headers: ['Name', 'Since'], cells });
-    return list;
-  }
-
-  userList() {
-    const createLink = async (username) => {
-      const created = await send('POST', 'auth/links', { username });
-      list.reveal(`Login link for ${username}. It can be used once, and expires in one hour.`, created.link);
-    };
-    const cells = ({ name, rights, permissions = rights, has_password: hasPassword }) => [
-      [name, hasPassword ? null : el('small', {}, 'no password')],
-      permissionList(permissions),
-      [this.button('Login link', list, () => createLink(name)), this.deleteButton(list, name)],
-    ];
-    const list = new AccessList({ title: 'Users', path: 'auth/users', headers: ['Name', 'Permissions'], cells });
-    const submit = async ({ username, password, ...values }) => {
-      const { name } = await send('POST', 'auth/register', { username, password: password || undefined, rights: permissionsOf(values) });
-      addForm.reset();
-      list.load();
-      if (!password) await createLink(name);
-    };
-    const fields = [field('Username', { name: 'username', required: true }), newPasswordField('Password (empty for a login link)', 'password', false), ...roleFields()];
-    const addForm = form({ id: 'user', fields, button: 'Add user', submit });
-    list.root.append(addForm);
-    return list;
-  }
-
-  keyList() {
-    const reveal = ({ name, key }) => list.reveal(`Key ${name}. Treat it like a password.`, key);
-    const cells = ({ name, rights, permissions = rights, built_in: isBuiltIn }) => [
-      [name, isBuiltIn ? el('small', {}, `built-in: used by AKLight’s ${name}`) : null],
-      permissionList(permissions),
-      [this.button('Show', list, async () => reveal(await get(`auth/keys/${encodeURIComponent(name)}`))), isBuiltIn ? null : this.deleteButton(list, name)],
-    ];
-    const list = new AccessList({ title: 'API keys', path: 'auth/keys', headers: ['ID', 'Permissions'], cells });
-    const submit = async ({ key, ...values }) => {
-      reveal(await send('POST', 'auth/keys', { id: key, rights: permissionsOf(values) }));
-      addForm.reset();
-      list.load();
-    };
-    const addForm = form({ id: 'key', fields: [field('ID', { name: 'key', required: true }), ...roleFields()], button: 'Add key', submit });
-    list.root.append(addForm, el('small', {}, 'The key of a host’s agent needs the custom permission “machine NAME”.'));
-    return list;
-  }
-
-  update() {}
-
-  dispose() { clearInterval(this.timer); }
+export function accessView(part) {
+  if (!isAuthRequired()) return [heading('Access'), emptyState('Authentication is disabled', muted('This broker has no accounts. Only clients on its own host can connect, unless it runs with --insecure.'))];
+  /** @type {any[]} */
+  const parts = [isAdministrator() && ['users', 'Users', usersView], isAdministrator() && ['keys', 'Keys', keysView], ['account', 'Your account', accountView], may('read', '$SYS/audit') && ['audit', 'Audit log', auditView]].filter(Boolean);
+  const [name, selected, view] = parts.find(([candidate]) => candidate === part) ?? parts[0];
+  return [heading('Access', name !== 'account' && searchInput(`Filter ${selected.toLowerCase()}`)), needsFirstUser() && firstUserCard(), tabs('Parts of access', selected, parts.map(([path, title]) => [title, `#/access/${path}`])), view()];
 }

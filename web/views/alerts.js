@@ -1,188 +1,135 @@
-// The view of alerts: those that fire, those that are pending, and those that were resolved within the last day. Users
-// can acknowledge and mute alerts, and see whether notifications were delivered.
+// The view of alerts: those that are active, their history, the silences, and the delivery of notifications.
 
-import { ConsumerStatus } from '../components/consumer_status.js';
-import { sendAlertAction } from '../lib/api.js';
-import { badge, el, setAttribute, setText, syncChildren } from '../lib/dom.js';
-import { formatDuration, formatTime, formatValue } from '../lib/format.js';
-import { decodeLevel, parseTopic } from '../lib/topics.js';
+import { alertList, endSilenceButton, sendAlertAction, subjectOf } from '../components/alert_list.js';
+import { confirmButton, formButton } from '../components/dialog.js';
+import { field } from '../components/form.js';
+import { badge, buttons, card, emptyState, filterBySearch, heading, link, muted, searchInput, small, tabs, whenLoaded } from '../components/layout.js';
+import { actionButton } from '../components/status_message.js';
+import { showMore, table } from '../components/table.js';
+import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import { fieldError, get, send } from '../lib/api.js';
+import { el } from '../lib/dom.js';
+import { DURATION, formatCount, formatTime, pluralize } from '../lib/format.js';
+import { loadAlertHistory } from '../lib/history.js';
+import { parseRecord } from '../lib/records.js';
+import { activeConsumers, may, mayChangeAlerts, now, pollAlerts, pollConsumers, silences } from '../lib/session.js';
+import { decodeLevel } from '../lib/topics.js';
+import { currentParameters, linkTo, linkWith, poll } from '../lib/view_state.js';
+import { ruleEditorView, rulesView } from './rules.js';
 
-const HOUR_MS = 3600000;
-const MUTE_DURATIONS = [[1, '1 h'], [8, '8 h'], [24, '24 h']];
-// The maximum number of alerts that each list shows.
-const MAX_ALERTS = { firing: 200, pending: 200, ok: 30 };
-const MAX_DELIVERIES = 50;
-const DELIVERY_KINDS = { delivered: 'good', sent: 'good', queued: 'busy', delayed: 'warn', failed: 'bad' };
+const PAGE_ALERTS = 50;
+const MAX_DELIVERY_RECORDS = 500;
+const WEEK_MS = 7 * 86400000;
+const DELIVERY_LEVELS = new Map([['delivered', 'ok'], ['sent', 'ok'], ['queued', 'info'], ['delayed', 'warning'], ['failed', 'critical']]);
 
-export class AlertsView {
-  constructor(store) {
-    this.store = store;
-    this.title = 'Alerts';
-    this.items = new Map();
-    this.statusLine = el('p', { class: 'message', role: 'alert', hidden: true });
-    this.consumerStatus = new ConsumerStatus(store, (action, successText) => this.runAction(action, successText));
-    this.omitted = el('p', { class: 'message', role: 'status', hidden: true });
-    this.lists = {
-      firing: this.section('Firing', 'No firing alerts.'),
-      pending: this.section('Pending', 'No pending alerts.'),
-      ok: this.section('Resolved (last 24 hours)', 'No resolved alerts.'),
-    };
-    this.deliveryRows = el('tbody');
-    this.noDeliveries = el('p', { class: 'muted' });
-    const headers = ['Time', 'Alert', 'Channel', 'Status'].map((title) => el('th', { scope: 'col' }, title));
-    this.deliveries = el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, headers)), this.deliveryRows));
-    this.forbidden = el('p', { class: 'message', role: 'status', hidden: true });
-    this.body = el('div', { class: 'stack-large' },
-      el('h1', { class: 'visually-hidden' }, 'Alerts'), this.statusLine, this.consumerStatus.root,
-      Object.values(this.lists).map(({ root }) => root), this.omitted,
-      el('section', { class: 'card padded' }, el('h2', {}, 'Notifications'), this.noDeliveries, this.deliveries));
-    this.root = el('div', {}, this.forbidden, this.body);
+/** A list of the alerts that match the search, a page at a time. */
+function pagedAlerts(name, all, empty) {
+  const alerts = filterBySearch(all, ({ rule, topic, text, severity }) => `${rule} ${decodeLevel(topic)} ${text} ${severity}`);
+  const limit = Number(currentParameters()[name]) || PAGE_ALERTS;
+  return alerts.length ? [alertList(alerts.slice(0, limit)), showMore(name, limit, alerts.length - limit, PAGE_ALERTS)] : muted(all.length ? 'No matching alerts.' : empty);
+}
+
+function consumerStatus({ id, isActive, state, time, containers = 0, machines: hosts = 0, rules = 0, channels = [], rule_warnings: warnings = [] }) {
+  if (!isActive) {
+    const remove = may('write', `consumers/${id}`) && confirmButton('Remove', `Remove the consumer ${id}, and hide its alerts? It is shown again if it starts again.`, () => send('POST', 'api/forget', { consumer: id }));
+    return el('li', { key: id }, badge('critical', `Alerting inactive: ${id} ${state === 'ended' ? 'stopped at' : 'last reported at'} ${formatTime(time)}`), remove);
   }
+  return [
+    el('li', { key: id }, badge('ok', `Alerting active: ${id}, ${pluralize(containers, 'container')} on ${pluralize(hosts, 'host')}, ${pluralize(rules, 'rule')}; channels: ${channels.join(', ')}`)),
+    warnings.map(({ text, error }) => el('li', {}, badge(error ? 'critical' : 'warning', `${id}: ${text}`))),
+  ];
+}
 
-  section(title, emptyText) {
-    const list = el('ul', { class: 'alerts' });
-    const empty = el('p', { class: 'muted' }, emptyText);
-    const count = el('span', { class: 'count info' });
-    return { list, empty, count, root: el('section', { class: 'card padded' }, el('h2', {}, title, ' ', count), empty, list) };
-  }
+function activeView() {
+  const consumers = (pollConsumers().value ?? []).filter(({ state }) => state !== 'forgotten');
+  return [
+    whenLoaded(pollAlerts(), ({ firing, pending, omitted }) => [
+      card(['Firing', muted(formatCount(firing.length))], pagedAlerts('firing', firing, 'No firing alerts.')),
+      pending.length > 0 && card(['Pending', muted(formatCount(pending.length))], pagedAlerts('pending', pending, '')),
+      omitted > 0 && muted(`${formatCount(omitted)} older alerts are not shown. “aklight alerts list” prints all.`),
+    ]),
+    consumers.length > 0 && card('Evaluation', el('ul', { class: 'status-list consumers' }, consumers.map(consumerStatus))),
+  ];
+}
 
-  update() {
-    const denial = this.store.forbidden.get('alerts/#');
-    setText(this.forbidden, denial ? `Access denied: ${denial}` : '');
-    this.forbidden.hidden = !denial;
-    this.body.hidden = Boolean(denial);
-    this.consumerStatus.update();
-    const retained = new Set();
-    for (const [state, { list, empty, count }] of Object.entries(this.lists)) {
-      const all = state === 'ok' ? this.resolvedAlerts() : this.store.alertsInState(state);
-      const alerts = all.slice(0, MAX_ALERTS[state]);
-      syncChildren(list, alerts.map((alert) => {
-        const key = alert.key ?? alert.recordTopic;
-        retained.add(key);
-        if (!this.items.has(key)) this.items.set(key, new AlertItem((action) => this.sendAction(action)));
-        const item = this.items.get(key);
-        item.update(alert, this.store);
-        return item.root;
-      }));
-      empty.hidden = alerts.length > 0;
-      setText(count, all.length > alerts.length ? `${alerts.length} of ${all.length}` : String(alerts.length));
-      count.hidden = alerts.length === 0;
-    }
-    for (const key of this.items.keys()) if (!retained.has(key)) this.items.delete(key);
-    const { alerts } = this.store.omitted;
-    setText(this.omitted, `${alerts} older alerts that are not firing are omitted.`);
-    this.omitted.hidden = alerts === 0;
-    this.showDeliveries();
-  }
+const pageLinks = (next) => buttons(currentParameters().before && link(linkWith({ before: '' }), 'Newest'), next && link(linkWith({ before: next }), 'Older'));
 
-  /** Returns the resolved alerts, each with the reason for which it fired. */
-  resolvedAlerts() {
-    return this.store.recentlyFired().filter(({ resolved }) => resolved).map(({ key, firing, resolved }) => ({ ...resolved, key, text: firing.text, last_output: firing.last_output }));
-  }
+function historyView() {
+  const [range, { before }] = [selectedRange(1440), currentParameters()];
+  const history = pollRange('history', before, range, (bounds) => loadAlertHistory({ match: 'alerts/#', ...bounds, before }));
+  // The state of an alert at the end of an earlier range is not its present one.
+  const isActive = ({ rule, topic, since }) => pollAlerts().value?.firing.some((alert) => alert.rule === rule && alert.topic === topic && alert.since === since);
+  return card(['Alerts that have fired', timeRangePicker(range)], whenLoaded(history, ({ periods, next }) => [
+    pagedAlerts('periods', periods.map((alert) => (isActive(alert) ? alert : { ...alert, state: 'ok' })), 'No alert has fired in this time.'), pageLinks(next)]));
+}
 
-  sendAction(action) { return this.runAction(() => sendAlertAction(action)); }
+function newSilenceButton() {
+  const rules = [...new Set(activeConsumers().flatMap(({ rule_names: names = [] }) => names))];
+  const fields = [
+    field('rule', 'Rule', { options: [['+', 'All rules'], ...rules.map((rule) => [rule, rule])] }),
+    field('match', 'Topics', { required: true, help: '# for everything, metrics/docker/HOST/# for a host, metrics/docker/+/NAME/# for a container' }),
+    field('duration', 'Duration', { required: true, quantity: DURATION }), field('reason', 'Reason'),
+  ];
+  const submit = ({ duration, ...action }) => {
+    if (!duration) throw fieldError('duration', `write ${DURATION.example}`);
+    return sendAlertAction({ ...action, action: 'mute', until: now() + duration }, 'The silence is stored.');
+  };
+  return formButton('New silence', () => ({ fields, values: { match: '#', duration: 7200000 }, button: 'Silence', submit }), { class: 'primary' });
+}
 
-  /** Runs `action`, then shows `successText`, or the error if it failed. */
-  async runAction(action, successText = '') {
-    try {
-      await action();
-      setText(this.statusLine, successText);
-    } catch (error) {
-      setText(this.statusLine, `Error: ${error.message}`);
-    }
-    this.statusLine.hidden = !this.statusLine.textContent;
-  }
+function silencesView() {
+  return card(['Silences', mayChangeAlerts() && newSilenceButton()], whenLoaded(pollConsumers(), () => table({
+    name: 'silences', rows: silences(), key: ({ rule, match }) => `${rule} ${match}`, empty: 'Nothing is silenced. A silence suppresses notifications for some time, for example during maintenance.',
+    columns: [
+      ['Rule', ({ rule }) => (rule === '+' ? 'All rules' : rule)], ['Topics', ({ match }) => match, 'text'], ['Until', ({ until }) => formatTime(until), 'num'],
+      ['By', ({ by }) => by], ['Reason', ({ reason }) => reason, 'text'], mayChangeAlerts() && ['', endSilenceButton],
+    ],
+  })));
+}
 
-  showDeliveries() {
+function deliveriesView() {
+  const [range, { before }] = [selectedRange(1440), currentParameters()];
+  const deliveries = poll('deliveries', [range, before], async () => {
+    const { records, next } = await get('api/records', { match: 'deliveries/#', ...(range.last ? { from: now() - range.last * 60000 } : range), before, limit: MAX_DELIVERY_RECORDS });
     // Only the newest state of each notification is shown.
-    const latestById = new Map();
-    for (const delivery of this.store.deliveries) {
-      const key = `${delivery.recordTopic} ${delivery.id ?? delivery.time}`;
-      latestById.delete(key);
-      latestById.set(key, delivery);
-    }
-    const newest = [...latestById.values()].slice(-MAX_DELIVERIES).reverse();
-    const denial = this.store.forbidden.get('deliveries/#');
-    setText(this.noDeliveries, denial ? `Access denied: ${denial}` : 'No notifications in the last 24 hours.');
-    this.noDeliveries.hidden = newest.length > 0;
-    this.deliveries.hidden = newest.length === 0;
-    const json = JSON.stringify(newest);
-    if (json === this.renderedJson) return;
-    this.renderedJson = json;
-    this.deliveryRows.replaceChildren(...newest.map((delivery) => {
-      const [, consumer, channel] = delivery.recordTopic.split('/');
-      return el('tr', {},
-        el('td', {}, formatTime(delivery.ts ?? delivery.time)),
-        el('td', {}, [delivery.rule, delivery.state].filter(Boolean).join(' '), el('small', {}, describeSubject(delivery.topic).text)),
-        el('td', {}, [decodeLevel(channel ?? ''), delivery.to].filter(Boolean).join(' '), el('small', {}, decodeLevel(consumer ?? ''))),
-        el('td', {}, badge(DELIVERY_KINDS[delivery.status] ?? 'off', delivery.status ?? ''), el('small', {}, delivery.reason ?? '')));
-    }));
-  }
+    const rows = records.map(parseRecord).filter(Boolean).reverse().map(({ topic, time, payload }) => ({ ts: time, ...payload, levels: topic.split('/'), key: `${topic} ${payload.id ?? time} ${payload.recipient}` }));
+    return { rows: [...new Map(rows.map((row) => [row.key, row])).values()].reverse(), next };
+  });
+  const test = () => sendAlertAction({ action: 'test', rule: '+', match: '#' }, 'Test notification requested for all channels.');
+  return card(['Notifications', mayChangeAlerts() && actionButton('Send test notification', test), timeRangePicker(range)], whenLoaded(deliveries, ({ rows, next }) => [table({
+    name: 'deliveries', rows, key: ({ key }) => key, empty: 'No notifications in this time.',
+    columns: [
+      ['Alert', ({ rule, state, topic, alerts }) => [[rule, state, alerts > 1 && `and ${alerts - 1} more`].filter(Boolean).join(' '), small(subjectOf(topic))], 'name'],
+      ['Time', ({ ts }) => formatTime(ts), 'num'],
+      ['Channel', ({ levels: [, consumer = '', channel = ''], to }) => [[decodeLevel(channel), to].filter(Boolean).join(' '), small(decodeLevel(consumer))]],
+      ['Status', ({ status, reason }) => [badge(DELIVERY_LEVELS.get(status) ?? 'off', status), small(reason)], 'text'],
+    ],
+  }), pageLinks(next)]));
 }
 
-/** Returns a text for the host or container that a topic is about, with a link if it is a container. */
-function describeSubject(topic) {
-  const { producer, container, metric } = parseTopic(topic ?? '');
-  // The topic of a PromQL rule's alert is `promql/{rule}/{job}/{instance}/{hash}`.
-  if (topic?.startsWith('promql/')) return { text: topic.split('/').slice(2, 4).filter((level) => level !== '-').map(decodeLevel).join(' · ') };
-  if (!producer) return { text: topic ?? '' };
-  const text = [decodeLevel(container ?? producer), metric].filter(Boolean).join(' · ');
-  return { text, href: container && `#/c/${encodeURIComponent(producer)}/${encodeURIComponent(container)}` };
+/** The view that a notification links to. Opening it changes nothing. */
+function singleAlertView(rule, topic) {
+  const match = `alerts/${rule}/${topic}`;
+  const latest = poll('alert', null, async () => {
+    const record = parseRecord((await get('api/last', { match })).records[0] ?? { payload: null });
+    return record && { since: record.time, ...record.payload, until: record.payload.ts };
+  });
+  const history = poll('history', latest.value?.state, () => loadAlertHistory({ match, from: now() - WEEK_MS, to: now() }), Infinity);
+  return [heading(rule, link('#/alerts', 'All alerts'), link(linkTo(['alerts', 'rules', 'edit', rule]), 'Rule')), whenLoaded(latest, (alert) => (!alert ? emptyState('This alert is not known', muted('Its records may have been deleted.')) : [
+    card(alert.state === 'ok' ? 'Resolved' : alert.state === 'pending' ? 'Pending' : 'Firing', el('div', { class: 'single-alert' }, alertList([alert])), alert.last_output && el('pre', { class: 'output', tabindex: 0 }, alert.last_output)),
+    card('Earlier in the last week', whenLoaded(history, ({ periods }) => pagedAlerts('periods', periods.filter(({ state, since }) => state === 'ok' && since !== alert.since), 'It has not fired before.'))),
+  ]))];
 }
 
-const SEVERITY_KINDS = { critical: 'bad', warning: 'warn', info: 'busy' };
+/** @type {[string, string, Function][]} */
+const PARTS = [['', 'Active', activeView], ['history', 'History', historyView], ['silences', 'Silences', silencesView], ['deliveries', 'Deliveries', deliveriesView], ['rules', 'Rules', rulesView]];
 
-class AlertItem {
-  constructor(sendAction) {
-    this.dot = el('i', { class: 'dot' });
-    this.rule = el('b');
-    this.subject = el('a');
-    this.text = el('p', { class: 'alert-text' });
-    this.note = el('p', { class: 'note', 'aria-live': 'polite' });
-    const button = (text, label, action) => el('button', {
-      type: 'button',
-      'aria-label': label,
-      onclick: () => sendAction({ ...action(), rule: this.alert.rule, match: this.alert.topic }),
-    }, text);
-    const mute = ([hours, name]) => button(name, `Mute for ${name}`, () => ({ action: 'mute', until: Math.floor(this.store.now() + hours * HOUR_MS) }));
-    this.acknowledge = button('Acknowledge', null, () => ({ action: 'acknowledge' }));
-    this.mutes = el('span', { class: 'mutes', role: 'group', 'aria-label': 'Mute' }, el('span', { 'aria-hidden': 'true' }, 'Mute'), MUTE_DURATIONS.map(mute));
-    this.unmute = button('Unmute', null, () => ({ action: 'unmute' }));
-    this.root = el('li', {},
-      el('div', { class: 'alert-body' }, el('p', {}, this.dot, this.rule, ' ', this.subject), this.text, this.note),
-      el('div', { class: 'buttons' }, this.acknowledge, this.mutes, this.unmute));
-  }
-
-  update(alert, store) {
-    this.alert = alert;
-    this.store = store;
-    const { text, href } = describeSubject(alert.topic);
-    const { by, until, muted } = store.handlingOf(alert);
-    const isResolved = alert.state === 'ok';
-    setAttribute(this.dot, 'data-kind', isResolved ? 'good' : alert.state === 'pending' ? 'busy' : (SEVERITY_KINDS[alert.severity] ?? 'bad'));
-    setAttribute(this.dot, 'title', alert.severity);
-    setText(this.rule, alert.rule ?? '');
-    setText(this.subject, text);
-    setAttribute(this.subject, 'href', href);
-    setText(this.text, alert.text || this.valueText());
-    const start = alert.since ?? alert.ts ?? alert.time;
-    const notes = [
-      isResolved ? `from ${formatTime(start)} to ${formatTime(alert.ts ?? alert.time)}` : `for ${formatDuration(store.now() - start)}, since ${formatTime(start)}`,
-      alert.late && 'reported late',
-      !isResolved && store.isOutdated(alert) && `may be stale: consumer ${decodeLevel(alert.consumer)} has stopped`,
-      !isResolved && by && `acknowledged by ${by}`,
-      muted && `muted until ${formatTime(until)}`,
-    ];
-    setText(this.note, notes.filter(Boolean).join(' · '));
-    this.acknowledge.hidden = Boolean(by) || alert.state !== 'firing';
-    this.mutes.hidden = muted || isResolved;
-    this.unmute.hidden = !muted;
-    setAttribute(this.root, 'data-inactive', by || muted || isResolved ? '' : null);
-  }
-
-  valueText() {
-    const { value, unit, limit } = this.alert;
-    if (value === undefined) return '';
-    return limit === undefined ? formatValue(value, unit) : `${formatValue(value, unit)}, threshold ${typeof limit === 'number' ? formatValue(limit, unit) : limit}`;
-  }
+export function alertsView(part = '', ...segments) {
+  if (part === 'of' && segments.length > 1) return singleAlertView(segments[0], segments.slice(1).join('/'));
+  if (part === 'rules' && segments.length > 0) return ruleEditorView(segments[1]);
+  const [name, selected, view] = PARTS.find(([candidate]) => candidate === part) ?? PARTS[0];
+  return [
+    heading('Alerts', ['', 'history', 'rules'].includes(name) && searchInput(name === 'rules' ? 'Filter rules' : 'Filter alerts')),
+    tabs('Parts of alerts', selected, PARTS.map(([path, title]) => [title, `#/alerts/${path}`])), view(),
+  ];
 }

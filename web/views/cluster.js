@@ -1,138 +1,90 @@
-// The view of the cluster: brokers, leaders, replica lag, disk use, and records per second.
+// The view of the cluster: the findings of `aklight doctor`, brokers, leaders, replica lag, disk use, and throughput.
 
-import { sparkline } from '../components/sparkline.js';
+import { badge, card, filterBySearch, heading, muted, searchInput, small, whenLoaded } from '../components/layout.js';
+import { SPARKLINE_MS, sparkline } from '../components/sparkline.js';
+import { table } from '../components/table.js';
 import { get } from '../lib/api.js';
-import { badge, el, setText, table } from '../lib/dom.js';
-import { formatBytes, formatCompact, formatCount, formatTime } from '../lib/format.js';
+import { el } from '../lib/dom.js';
+import { NO_VALUE, formatBytes, formatCount, formatTime } from '../lib/format.js';
+import { poll, retain } from '../lib/view_state.js';
 
-const POLL_INTERVAL_MS = 2000;
+const DIAGNOSTICS_INTERVAL_MS = 10000;
 const MAX_EVENTS = 12;
-// A cluster may have thousands of partitions. The table shows this many, and a search finds the others.
-const MAX_ROWS = 50;
+const PAGE_ROWS = 50;
 // If a broker leads more groups than this, only their number is shown.
 const MAX_LED_GROUPS = 6;
-const MAX_RATE_POINTS = 60;
 // The maximum number of log entries that a replica may lag without being marked. Some entries are always in flight.
 const MAX_HEALTHY_LAG = 100;
-const BROKER_KINDS = { alive: 'good', dead: 'bad', expected: 'busy' };
-const LEVEL_KINDS = { ERROR: 'bad', WARN: 'warn', INFO: 'good' };
+const BROKER_LEVELS = { alive: 'ok', dead: 'critical', expected: 'info' };
+const EVENT_LEVELS = { ERROR: 'critical', WARN: 'warning', INFO: 'ok' };
+const FINDING_LEVELS = new Map([['bad', ['critical', 'problem']], ['note', ['info', 'note']], ['ok', ['ok', 'ok']]]);
 
-const lagOf = (replica) => replica.lag ?? replica.behind;
-const isHealthy = ({ leader, replicas }) => leader !== null && replicas.every((replica) => lagOf(replica) <= MAX_HEALTHY_LAG);
+/** Loads the cluster, and adds `rates` to each partition: points of its records per second, continued from `previous`. */
+async function loadCluster(previous) {
+  const [cluster, time] = [await get('cluster'), performance.now()];
+  const groups = cluster.groups.map((group) => {
+    const old = previous.groups.get(group.group);
+    const rates = old && group.group !== 'metadata' ? [...old.rates.filter(([at]) => at > time - SPARKLINE_MS), [time, Math.max(0, group.end - old.end) * 1000 / (time - previous.time)]] : [];
+    return { ...group, rates };
+  });
+  Object.assign(previous, { time, groups: new Map(groups.map((group) => [group.group, group])) });
+  return { ...cluster, groups, time };
+}
 
-export class ClusterView {
-  constructor(store) {
-    this.store = store;
-    this.title = 'Cluster';
-    this.groups = [];
-    this.rates = new Map();
-    this.totals = el('p', { class: 'totals' });
-    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
-    this.brokers = table(['Broker', 'State', 'Leader of', 'Address', 'HTTP address', 'Disk']);
-    this.partitions = table(['Partition', 'Stream', 'Leader', 'Records/s', 'Offsets', 'Replica lag']);
-    this.search = el('input', { type: 'search', placeholder: 'Search partitions and streams', 'aria-label': 'Search partitions and streams', spellcheck: 'false', oninput: () => this.renderPartitions() });
-    this.note = el('p', { class: 'muted', role: 'status' });
-    this.events = el('ol', { class: 'events' });
-    this.noEvents = el('p', { class: 'muted' });
-    this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'visually-hidden' }, 'Cluster'), this.totals, this.statusLine,
-      el('section', { class: 'card padded' }, el('h2', {}, 'Brokers'), this.brokers.root),
-      el('section', { class: 'card padded partitions' },
-        el('div', { class: 'heading' }, el('h2', {}, 'Partitions'), el('div', { class: 'filter' }, this.search)), this.partitions.root, this.note),
-      el('section', { class: 'card padded' }, el('h2', {}, 'Recent broker events'), this.noEvents, this.events));
-    this.load();
-    this.timer = setInterval(() => this.load(), POLL_INTERVAL_MS);
-  }
+function findingsCard() {
+  const diagnostics = poll('diagnostics', null, () => get('api/diagnostics'), DIAGNOSTICS_INTERVAL_MS);
+  const rank = ({ level }) => [...FINDING_LEVELS.keys()].indexOf(level);
+  return card(['Diagnostics', muted('The findings of “aklight doctor”')], whenLoaded(diagnostics, ({ findings }) => table({
+    name: 'findings', rows: findings.sort((a, b) => rank(a) - rank(b)), level: ({ level }) => FINDING_LEVELS.get(level)[0],
+    columns: [['Check', ({ about }) => about], ['Result', ({ level }) => badge(FINDING_LEVELS.get(level)[0], FINDING_LEVELS.get(level)[1]), 'num'], ['Finding', ({ text }) => text, 'text']],
+  })));
+}
 
-  async load() {
-    try {
-      const [cluster, events] = await Promise.all([get('cluster'), this.loadEvents()]);
-      this.statusLine.hidden = true;
-      this.render(cluster, performance.now());
-      this.showEvents(events);
-    } catch (error) {
-      setText(this.statusLine, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
-      this.statusLine.hidden = false;
-    }
-  }
+function brokerTable({ brokers, groups, reported_by: reportedBy }) {
+  const ledBy = ({ id }) => {
+    const names = groups.filter(({ leader }) => leader === id).map(({ group }) => group);
+    if (names.length <= MAX_LED_GROUPS) return names.join(', ') || NO_VALUE;
+    return names[0] === 'metadata' ? `metadata, ${formatCount(names.length - 1)} partitions` : `${formatCount(names.length)} partitions`;
+  };
+  return table({
+    name: 'brokers', rows: brokers, level: ({ state }) => BROKER_LEVELS[state],
+    columns: [
+      ['Broker', ({ id }) => [id, id === reportedBy && small('this broker')]], ['State', ({ state, fault }) => [badge(fault ? 'warning' : BROKER_LEVELS[state], state), small(fault)]],
+      ['Leader of', ledBy, 'text'], ['Address', ({ address }) => address || NO_VALUE], ['HTTP address', ({ http }) => http || NO_VALUE], ['Disk', (broker) => formatBytes(broker.disk_bytes), 'num'],
+    ],
+  });
+}
 
-  /** Returns the broker's events. An account may see the cluster without the permission to see these. */
-  async loadEvents() {
-    try {
-      const events = await get('debug/events');
-      setText(this.noEvents, '');
-      return events;
-    } catch (error) {
-      if (!error.isForbidden) throw error;
-      setText(this.noEvents, `Access denied: ${error.message}`);
-      return [];
-    }
-  }
+function partitionTable({ brokers, groups, time }) {
+  // The last known lag of a dead broker says nothing about its replica.
+  const isDead = ({ broker }) => brokers.some(({ id, state }) => id === broker && state === 'dead');
+  const levelOf = (replica) => (isDead(replica) ? 'critical' : (replica.lag ?? replica.behind) > MAX_HEALTHY_LAG ? 'warning' : 'ok');
+  const isHealthy = ({ leader, replicas }) => leader !== null && replicas.every((replica) => levelOf(replica) === 'ok');
+  const ifPartition = (cell) => (group) => (group.group === 'metadata' ? NO_VALUE : cell(group));
+  return table({
+    name: 'partitions', rows: filterBySearch(groups, ({ group, stream = '' }) => `${group} ${stream}`).sort((a, b) => Number(isHealthy(a)) - Number(isHealthy(b))),
+    pageRows: PAGE_ROWS, key: ({ group }) => group, empty: 'No matching partitions.',
+    columns: [
+      ['Partition', ({ group }) => group], ['Stream', ({ stream }) => stream ?? NO_VALUE], ['Leader', ({ leader }) => (leader === null ? badge('critical', 'no leader') : `broker ${leader}`)],
+      ['Records/s', ifPartition(({ rates }) => el('div', { class: 'pair' }, sparkline('cpu', rates, time, 10), formatCount(rates.at(-1)?.[1]))), 'num'],
+      ['Offsets', ifPartition(({ start, end }) => `${formatCount(start)} to ${formatCount(end)}`), 'num'],
+      ['Replica lag', ({ replicas }) => el('span', { class: 'badges' }, replicas.map((replica) => badge(levelOf(replica), `${replica.broker}: ${isDead(replica) ? 'dead' : formatCount(replica.lag ?? replica.behind)}`))), 'text'],
+    ],
+  });
+}
 
-  render(cluster, now) {
-    const reportedBy = cluster.reported_by ?? cluster.answered_by;
-    const ledBy = (id) => {
-      const names = cluster.groups.filter((group) => group.leader === id).map(({ group }) => group);
-      if (names.length <= MAX_LED_GROUPS) return names.join(', ');
-      return names[0] === 'metadata' ? `metadata, ${formatCount(names.length - 1)} partitions` : `${formatCount(names.length)} partitions`;
-    };
-    this.brokers.body.replaceChildren(...cluster.brokers.map((broker) => el('tr', {},
-      el('th', { scope: 'row' }, String(broker.id), broker.id === reportedBy ? el('small', {}, 'this broker') : null),
-      el('td', {}, badge(broker.fault ? 'warn' : BROKER_KINDS[broker.state], broker.state), broker.fault ? el('small', {}, broker.fault) : null),
-      el('td', {}, ledBy(broker.id) || '–'),
-      el('td', {}, broker.address || '–'), el('td', {}, broker.http || '–'),
-      el('td', { class: 'num' }, formatBytes(broker.disk_bytes ?? undefined)))));
-    this.setGroups(cluster.groups, now);
-    this.renderPartitions();
-    const totalRate = [...this.rates.values()].map((points) => points.at(-1)?.[1] ?? 0).reduce((sum, rate) => sum + rate, 0);
-    const parts = [`Cluster ${cluster.cluster}`, `version ${cluster.version}`, `reported by broker ${reportedBy}`, `${formatCompact(Math.round(totalRate))} records/s`];
-    setText(this.totals, parts.join(' · '));
-  }
+function eventsCard() {
+  return card('Recent broker events', whenLoaded(poll('events', null, () => get('debug/events')), (events) => (events.length === 0 ? muted('No events.')
+    : el('ol', { class: 'events' }, events.slice(-MAX_EVENTS).reverse().map(({ at, level, text }) => el('li', {},
+      el('time', { datetime: at }, formatTime(Date.parse(at))), badge(EVENT_LEVELS[String(level).toUpperCase()] ?? 'off', text)))))));
+}
 
-  /** Stores the groups, and adds a point to the rate of each partition. The rates of deleted partitions are dropped. */
-  setGroups(groups, now) {
-    const previousEnds = new Map(this.groups.map(({ group, end }) => [group, end]));
-    this.rates = new Map(groups.filter(({ group }) => group !== 'metadata').map(({ group, end }) => {
-      const points = this.rates.get(group) ?? [];
-      if (previousEnds.has(group) && now > this.loadedAt) points.push([now, Math.max(0, end - previousEnds.get(group)) * 1000 / (now - this.loadedAt)]);
-      return [group, points.slice(-MAX_RATE_POINTS)];
-    }));
-    this.groups = groups;
-    this.loadedAt = now;
-  }
-
-  renderPartitions() {
-    const words = this.search.value.toLowerCase().split(/\s+/);
-    const matching = this.groups.filter(({ group, stream = '' }) => words.every((word) => `${group} ${stream}`.toLowerCase().includes(word)));
-    const omitted = matching.length - MAX_ROWS;
-    // The limit must not hide a partition that has no leader or a lagging replica.
-    if (omitted > 0) matching.sort((a, b) => Number(isHealthy(a)) - Number(isHealthy(b)));
-    this.partitions.body.replaceChildren(...matching.slice(0, MAX_ROWS).map((group) => this.partitionRow(group)));
-    setText(this.note, omitted > 0 ? `${formatCount(omitted)} more partitions match. Refine the search.` : matching.length ? '' : 'No matching partitions.');
-  }
-
-  partitionRow({ group, stream, leader, start, end, replicas }) {
-    const isMetadata = group === 'metadata';
-    const points = this.rates.get(group) ?? [];
-    const miniChart = sparkline('cpu');
-    miniChart.draw(points, this.loadedAt, 10);
-    const lagBadges = replicas.map((replica) => badge(lagOf(replica) > MAX_HEALTHY_LAG ? 'warn' : 'good', `${replica.broker}: ${formatCount(lagOf(replica))}`));
-    return el('tr', {}, el('th', { scope: 'row' }, group), el('td', {}, stream ?? '–'),
-      el('td', {}, leader === null ? badge('bad', 'no leader') : `broker ${leader}`),
-      el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, miniChart, el('b', {}, points.length ? formatCount(points.at(-1)[1]) : '–'))),
-      el('td', { class: 'num' }, isMetadata ? '–' : `${formatCount(start)} to ${formatCount(end)}`),
-      el('td', {}, lagBadges.length ? el('span', { class: 'badges' }, lagBadges) : '–'));
-  }
-
-  showEvents(events) {
-    const newest = events.slice(-MAX_EVENTS).reverse();
-    const json = JSON.stringify(newest);
-    if (json === this.renderedJson) return;
-    this.renderedJson = json;
-    this.events.replaceChildren(...newest.map(({ at, level, text }) => el('li', {},
-      el('time', { datetime: at }, formatTime(Date.parse(at))), badge(LEVEL_KINDS[String(level).toUpperCase()] ?? 'off', text))));
-  }
-
-  update() {}
-
-  dispose() { clearInterval(this.timer); }
+export function clusterView() {
+  const previous = retain('rates', () => ({ time: 0, groups: new Map() }));
+  const poller = poll('cluster', null, () => loadCluster(previous));
+  const summary = ({ cluster, version, groups }) => `${cluster} · version ${version} · ${formatCount(groups.some(({ rates }) => rates.length) ? groups.reduce((sum, { rates }) => sum + (rates.at(-1)?.[1] ?? 0), 0) : NaN)} records/s`;
+  return [
+    heading('Cluster', poller.value && muted(summary(poller.value))), findingsCard(),
+    whenLoaded(poller, (cluster) => [card('Brokers', brokerTable(cluster)), card(['Partitions', searchInput('Search partitions and streams')], partitionTable(cluster))]), eventsCard(),
+  ];
 }

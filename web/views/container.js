@@ -1,17 +1,27 @@
-// The view of one container: its charts, limits, labels and events.
+// The view of one container: its alerts, charts, limits, labels and events.
 
-import { Chart } from '../components/chart.js';
-import { eventList } from '../components/event_list.js';
-import { TimeRangePicker } from '../components/time_range.js';
+import { alertMarks, entityAlerts } from '../components/alert_list.js';
+import { chart } from '../components/chart.js';
+import { uptimeOf } from '../components/container_table.js';
+import { describeEvent, eventList } from '../components/event_list.js';
+import { badge, card, heading, link, muted, properties, whenLoaded } from '../components/layout.js';
+import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { METRICS } from '../generated/metrics.js';
 import { get } from '../lib/api.js';
-import { containerState, describeClockSkew } from '../lib/container_state.js';
-import { el, setAttribute, setText } from '../lib/dom.js';
-import { formatBytes, formatDuration, formatPercent, formatRate, formatTime, formatValue } from '../lib/format.js';
-import { FIELDS, loadHistory, loadMemoryHistory } from '../lib/history.js';
-import { decodeLevel, parseTopic } from '../lib/topics.js';
+import { el } from '../lib/dom.js';
+import { formatBytes, formatCount, formatDuration, formatPercent, formatRate, formatTime, formatValue } from '../lib/format.js';
+import { loadHistory, scalePoints } from '../lib/history.js';
+import { entityLink, loadOverview } from '../lib/overview.js';
+import { parseRecord } from '../lib/records.js';
+import { now } from '../lib/session.js';
+import { decodeLevel } from '../lib/topics.js';
+import { poll } from '../lib/view_state.js';
+import { formatSkew } from './host.js';
 
+const DAY_MS = 86400000;
 const MAX_EVENTS = 100;
+const EVENTS_INTERVAL_MS = 4000;
+const FIELDS = ['value', 'bytes', ...METRICS.flatMap(({ directions }) => directions)];
 // The metrics that have a special chart or none. Every other metric has a generic chart, if it is measured.
 const SPECIAL_METRICS = new Set(['cpu', 'memory', 'network', 'disk', 'throttling', 'pressure', 'restarts', 'state']);
 const GENERIC_METRICS = METRICS.filter(({ name }) => !SPECIAL_METRICS.has(name));
@@ -19,188 +29,78 @@ const GENERIC_METRICS = METRICS.filter(({ name }) => !SPECIAL_METRICS.has(name))
 const MIN_SCALE = { count: 4, bytes: 1 << 20, percent: 10 };
 const LABEL_TITLES = { 'com.docker.compose.project': 'Project', 'com.docker.compose.service': 'Service' };
 
-/** Returns the points at whose times `others` has none. The line for both directions together is drawn only for times
- * at which the producer did not report them separately. */
+/** Returns the points at whose times `others` has none. */
 function withoutTimesOf(points, others) {
-  const times = new Set(others.map(([timestamp]) => timestamp));
-  return points.filter(([timestamp]) => !times.has(timestamp));
+  const times = new Set(others.map(([time]) => time));
+  return points.filter(([time]) => !times.has(time));
 }
 
-export class ContainerView {
-  constructor(store, producer, container) {
-    this.store = store;
-    this.producer = producer;
-    this.container = container;
-    this.lines = new Map();
-    this.loaded = null;
-    this.title = decodeLevel(container);
-    this.state = el('span', { class: 'badge large' });
-    this.properties = el('dl', { class: 'properties' });
-    this.timeRange = new TimeRangePicker(store, () => this.onRangeChange());
-    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
-    this.events = el('div');
-    this.createCharts();
-    this.chartGrid = el('section', { class: 'charts', 'aria-label': 'Charts' }, Object.values(this.charts).map(({ chart }) => chart.root));
-    this.root = el('div', { class: 'stack-large' },
-      el('div', { class: 'heading' },
-        el('a', { class: 'back', href: '#/' }, '‹ Overview'), el('h1', {}, this.title), this.state,
-        this.timeRange.root),
-      this.properties, this.statusLine,
-      this.chartGrid,
-      el('section', { class: 'card padded', 'aria-label': 'Events' }, el('h2', {}, 'Events (last 24 hours)'), this.events));
-    this.load();
-    this.loadEvents();
-    this.timer = setInterval(() => this.load(), 30000);
-  }
+/** Returns the events of the range and of the last day. `timestamp` is the time of each by the broker's clock. */
+async function loadEvents(key, range, clockOffset) {
+  const bounds = range.last ? { from: Math.min(boundsOf(range).from, now() - DAY_MS) } : range;
+  const { records, next } = await get('api/records', { match: `events/docker/${key}`, ...bounds, limit: MAX_EVENTS });
+  const timestampOf = ({ time, payload: { ts = time - clockOffset } }) => Math.max(0, Math.min(time, ts + clockOffset));
+  return { events: records.map(parseRecord).filter(Boolean).map((record) => ({ ...record, timestamp: timestampOf(record) })), hasMore: Boolean(next) };
+}
 
-  createCharts() {
-    const onHover = (timestamp) => Object.values(this.charts).forEach(({ chart }) => chart.setCursor(timestamp));
-    const memoryDetail = (value) => {
-      const limit = this.entity()?.info?.limit_bytes;
-      return limit > 0 ? ` · ${formatPercent(100 * value / limit)} of ${formatBytes(limit)}` : '';
-    };
-    const onSelect = (from, to) => this.timeRange.selectRange(from, to);
-    const createChart = (keys, options) => ({ keys, chart: new Chart({ onHover, onSelect, ...options }) });
-    this.charts = {
-      cpu: createChart(['cpu/value'], { title: 'CPU', lines: ['CPU'], format: formatPercent, minScale: 2 }),
-      memory: createChart(['memory/bytes'], { title: 'Memory', lines: ['Memory'], format: formatBytes, minScale: 4096, binary: true, detail: memoryDetail }),
-      network: createChart(['network/rx_bytes_s', 'network/tx_bytes_s', 'network/value'], { title: 'Network', lines: ['↓', '↑', 'total'], format: formatRate, minScale: 1000 }),
-      disk: createChart(['disk/read_bytes_s', 'disk/written_bytes_s', 'disk/value'], { title: 'Disk', lines: ['read', 'write', 'total'], format: formatRate, minScale: 1000 }),
-      throttling: createChart(['throttling/value', 'pressure/value'], { title: 'CPU throttling and pressure', lines: ['throttled', 'pressure'], format: formatPercent, minScale: 10 }),
-      ...Object.fromEntries(GENERIC_METRICS.map(({ name, title, short, unit }) => [name, createChart([`${name}/value`], { title, lines: [short], format: (value) => formatValue(value, unit), minScale: MIN_SCALE[unit], binary: unit === 'bytes' })])),
-    };
-  }
+function containerCharts({ from, to, step, line }, entity, marks) {
+  const { limit_cpus: cpus, limit_bytes: bytes } = entity?.info ?? {};
+  const draw = (title, lines, options) => chart({ title, from, to, step, marks, lines: lines.filter(Boolean).map(([name, points]) => ({ name, points })), ...options });
+  // Rollups that an upgrade has imported have memory only in percent, and no directions.
+  const importedMemory = scalePoints(withoutTimesOf(line('memory'), line('memory', 'bytes')), (entity?.number('memory', 'limit_bytes') ?? 0) / 100).filter(([, value]) => value > 0);
+  const rates = (metric, ...directions) => {
+    const total = withoutTimesOf(line(metric), line(metric, directions[0][1]));
+    return [...directions.map(([name, field]) => [name, line(metric, field)]), total.length > 0 && ['total', total]];
+  };
+  return [
+    draw('CPU', [['CPU', line('cpu')]], { format: formatPercent, minScale: 2, limits: [[cpus * 100, `limit ${cpus} CPU`]] }),
+    draw('Memory', [['Memory', [...importedMemory, ...line('memory', 'bytes')].sort(([a], [b]) => a - b)]], {
+      format: formatBytes, minScale: 4096, binary: true, limits: [[bytes, `limit ${formatBytes(bytes)}`]], detail: (value) => (bytes > 0 ? ` · ${formatPercent(100 * value / bytes)} of ${formatBytes(bytes)}` : ''),
+    }),
+    draw('Network', rates('network', ['received', 'rx_bytes_s'], ['sent', 'tx_bytes_s']), { format: formatRate, minScale: 1000 }),
+    draw('Disk I/O', rates('disk', ['read', 'read_bytes_s'], ['written', 'written_bytes_s']), { format: formatRate, minScale: 1000 }),
+    draw('CPU throttling and pressure', [['throttled', line('throttling')], ['pressure', line('pressure')]], { format: formatPercent, minScale: 10 }),
+    GENERIC_METRICS.filter(({ name }) => line(name).length > 0).map(({ name, title, short, unit }) => draw(title, [[short, line(name)]], {
+      format: (value) => formatValue(value, unit), minScale: MIN_SCALE[unit], binary: unit === 'bytes', limits: [[entity?.number(name, 'limit'), `limit ${entity?.number(name, 'limit')}`]],
+    })),
+  ];
+}
 
-  entity() { return this.store.containers.get(`${this.producer}/${this.container}`); }
+function containerProperties(entity) {
+  const { info, host } = entity;
+  const uptime = uptimeOf(entity);
+  return properties([
+    ['Image', info.image], ['Host', link(entityLink({ host }), decodeLevel(host))], ['ID', info.id],
+    ['CPU limit', info.limit_cpus > 0 ? `${info.limit_cpus} CPU` : 'none'], ['Memory limit', info.limit_bytes > 0 ? formatBytes(info.limit_bytes) : 'none'],
+    ['Uptime', uptime !== undefined && `${formatDuration(uptime)}, since ${formatTime(info.started + entity.clockOffset)}`],
+    ['Failed health check', entity.metrics.get('state')?.health_output], ['Clock skew', formatSkew(entity.clockOffset)],
+    ['Restarts', formatCount(entity.number('restarts'))], ['Network', info.network], ['Source', info.source],
+    // The values that were measured under the old name of a renamed container stay there.
+    ['Previous name', info.formerly && link(entityLink({ host, container: info.formerly }), decodeLevel(info.formerly))],
+    ...Object.entries(info).filter(([name]) => name.includes('.')).map(([name, value]) => [LABEL_TITLES[name] ?? name, value]),
+  ]);
+}
 
-  onRangeChange() {
-    setAttribute(this.chartGrid, 'aria-busy', 'true');
-    this.load();
-  }
-
-  async load() {
-    await this.store.clockReady;
-    const { selected, minutes } = this.timeRange;
-    const [from, to] = this.timeRange.bounds().map(Math.floor);
-    try {
-      const prefix = `metrics/docker/${this.producer}/${this.container}`;
-      const clockOffset = this.store.clockOffset(this.producer);
-      const [{ lines, step }, memory] = await Promise.all([
-        loadHistory({ match: `${prefix}/+`, from, to, clockOffset }),
-        loadMemoryHistory({ topic: `${prefix}/memory`, from, to, clockOffset }),
-      ]);
-      if (selected !== this.timeRange.selected) return;
-      this.lines = lines.set('memory/bytes', memory);
-      this.loaded = { step };
-      setAttribute(this.chartGrid, 'data-minutes', minutes);
-      this.setStatus('');
-    } catch (error) {
-      this.setStatus(`Cannot load the history: ${error.message}`);
-    }
-    setAttribute(this.chartGrid, 'aria-busy', null);
-    this.draw();
-  }
-
-  async loadEvents() {
-    // Many events may arrive at once. Only one request runs at a time, and another one follows if events arrived
-    // meanwhile.
-    this.hasNewEvents = true;
-    if (this.isLoadingEvents) return;
-    this.isLoadingEvents = true;
-    while (this.hasNewEvents) {
-      this.hasNewEvents = false;
-      await this.fetchEvents();
-    }
-    this.isLoadingEvents = false;
-  }
-
-  async fetchEvents() {
-    try {
-      const { records } = await get('api/records', { match: `events/docker/${this.producer}/${this.container}`, limit: MAX_EVENTS });
-      this.events.replaceChildren(eventList(records.map((record) => this.store.parse(record)).filter(Boolean)));
-    } catch (error) {
-      this.events.replaceChildren(el('p', { class: 'muted' }, `Cannot load the events: ${error.message}`));
-    }
-  }
-
-  setStatus(text) {
-    setText(this.statusLine, text);
-    this.statusLine.hidden = !text;
-  }
-
-  /** Handles a new record. If it belongs to this container, its values are added to the charts. */
-  onRecord({ topic, timestamp, payload }) {
-    const { kind, producer, container, metric } = parseTopic(topic);
-    if (producer !== this.producer || container !== this.container) return;
-    if (kind === 'events') this.loadEvents();
-    if (kind !== 'metrics' || !this.loaded || !this.timeRange.isLive) return;
-    for (const field of [...FIELDS.split(','), 'bytes']) {
-      const value = payload[field];
-      if (typeof value !== 'number') continue;
-      const key = `${metric}/${field}`;
-      const points = this.lines.get(key) ?? [];
-      this.lines.set(key, points);
-      if (!points.length || points.at(-1)[0] < timestamp) points.push([timestamp, value, value, value]);
-    }
-  }
-
-  draw() {
-    if (!this.loaded) return;
-    const [from, to] = this.timeRange.bounds();
-    const limits = this.limits();
-    const step = Math.max(this.loaded.step, this.entity()?.interval ?? 0);
-    for (const [name, { keys, chart }] of Object.entries(this.charts)) {
-      const lines = keys.map((key) => (this.lines.get(key) ?? []).filter(([ts]) => ts >= from));
-      if (name === 'network' || name === 'disk') lines[2] = withoutTimesOf(lines[2], lines[0]);
-      chart.root.hidden = GENERIC_METRICS.some((metric) => metric.name === name) && lines.every((points) => points.length === 0);
-      chart.set({ from, to, step, lines, limits: limits[name] });
-    }
-  }
-
-  limits() {
-    const { info, metrics } = this.entity() ?? {};
-    return {
-      cpu: info?.limit_cpus > 0 ? [[info.limit_cpus * 100, `limit ${info.limit_cpus} CPU`]] : [],
-      memory: info?.limit_bytes > 0 ? [[info.limit_bytes, `limit ${formatBytes(info.limit_bytes)}`]] : [],
-      ...Object.fromEntries(GENERIC_METRICS.map(({ name }) => [name, metrics?.[name]?.limit > 0 ? [[metrics[name].limit, `limit ${metrics[name].limit}`]] : []])),
-    };
-  }
-
-  update() {
-    const entity = this.entity();
-    if (!entity) {
-      this.state.replaceChildren('removed');
-      this.properties.replaceChildren();
-    } else {
-      this.renderProperties(entity);
-    }
-    if (this.loaded && this.timeRange.isLive) this.draw();
-  }
-
-  renderProperties(entity) {
-    const { kind, text, detail } = containerState(entity, this.store);
-    const info = entity.info ?? {};
-    const started = info.started + this.store.clockOffset(this.producer);
-    this.state.replaceChildren(el('i', { class: 'dot', 'data-kind': kind, 'aria-hidden': 'true' }), [text, detail].filter(Boolean).join(' · '));
-    const labels = Object.entries(info).filter(([name]) => name.includes('.')).map(([name, value]) => [LABEL_TITLES[name] ?? name, value]);
-    const properties = [
-      ['Image', info.image], ['Host', entity.host], ['ID', info.id],
-      ['CPU limit', info.limit_cpus > 0 ? `${info.limit_cpus} CPU` : 'none'],
-      ['Memory limit', info.limit_bytes > 0 ? formatBytes(info.limit_bytes) : 'none'],
-      ['Uptime', entity.metrics.state?.value === 1 && info.started ? `${formatDuration(this.store.now() - started)}, since ${formatTime(started)}` : undefined],
-      ['Failed health check', entity.metrics.state?.health_output],
-      ['Clock skew', describeClockSkew(this.producer, this.store)],
-      ['Restarts', formatValue(entity.number('restarts'))], ['Network', info.network], ['Source', info.source],
-      // A renamed container has a link to the values that were measured under its old name.
-      ['Previous name', info.formerly && decodeLevel(info.formerly), `#/c/${encodeURIComponent(this.producer)}/${encodeURIComponent(info.formerly)}`],
-      ...labels,
-    ].filter(([, value]) => value !== undefined && value !== '');
-    // The list is rewritten only if it changed, so that users can select and copy text.
-    const json = JSON.stringify(properties);
-    if (json === this.renderedJson) return;
-    this.renderedJson = json;
-    this.properties.replaceChildren(...properties.map(([name, value, href]) => el('div', {}, el('dt', {}, name), el('dd', {}, href ? el('a', { href }, value) : String(value)))));
-  }
-
-  dispose() { clearInterval(this.timer); }
+export function containerView(host = '', container = '') {
+  const [key, range] = [`${host}/${container}`, selectedRange()];
+  const overview = poll('overview', null, () => loadOverview({ host, container }));
+  const [entity] = overview.value?.containers.items ?? [];
+  return [
+    heading(decodeLevel(container), overview.value && badge(entity?.level ?? 'off', entity ? [entity.state, entity.detail].filter(Boolean).join(' · ') : 'removed or unknown'), timeRangePicker(range)),
+    whenLoaded(overview, ({ hosts }) => {
+      const clockOffset = (entity ?? hosts.items[0])?.clockOffset ?? 0;
+      const history = pollRange('history', clockOffset, range, (bounds) => loadHistory({ match: `metrics/docker/${key}/+`, ...bounds, fields: FIELDS, clockOffset }));
+      const events = poll('events', [range, clockOffset], () => loadEvents(key, range, clockOffset), EVENTS_INTERVAL_MS);
+      const starts = (events.value?.events ?? []).filter(({ payload }) => ['start', 'restart'].includes(payload.event));
+      const marks = [...alertMarks([`metrics/docker/${key}/+`], range), ...starts.map(({ timestamp, payload }) => ({ time: timestamp, kind: 'start', text: describeEvent(payload) }))];
+      const eventCard = card('Events', whenLoaded(events, (value) => [eventList(value.events), value.hasMore && muted('There may be older events. Select an earlier time in a chart to see them.')]));
+      // The events say why a container does not run.
+      const isDown = !entity?.isRunning;
+      return [
+        entity && [containerProperties(entity), entityAlerts(entity)], isDown && eventCard,
+        whenLoaded(history, (value) => el('div', { class: 'charts', 'data-minutes': range.last, 'aria-busy': history.isOutdated && 'true' }, containerCharts(value, entity, marks))),
+        !isDown && eventCard,
+      ];
+    }),
+  ];
 }

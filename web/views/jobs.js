@@ -3,132 +3,91 @@
 // The records are described in `crates/protocol/src/jobs/records.rs`. They hold lists, which `records.js` drops, so
 // each field is checked here.
 
+import { confirmButton, infoDialog } from '../components/dialog.js';
+import { badge, buttons, card, code, emptyState, heading, meter, muted, small, whenLoaded } from '../components/layout.js';
+import { actionButton } from '../components/status_message.js';
+import { countCell, table } from '../components/table.js';
 import { CLI } from '../generated/settings.js';
-import { get } from '../lib/api.js';
-import { badge, el, setText, table } from '../lib/dom.js';
+import { get, send } from '../lib/api.js';
+import { el } from '../lib/dom.js';
 import { NO_VALUE, formatCount, formatDuration } from '../lib/format.js';
 import { isNumber } from '../lib/records.js';
-import { countCell, fillTable } from './queues.js';
+import { may, now } from '../lib/session.js';
+import { poll } from '../lib/view_state.js';
+import { messageBody } from './topics.js';
 
-const POLL_INTERVAL_MS = 2000;
+export const JOB_COMMANDS = 'jobs/orders';
 // How long a server counts as present after its lease has expired. See `JobsServerLease::GRACE_MS`.
 const LEASE_GRACE_MS = 5000;
 // The maximum number of stages that a row lists, and the maximum length of a text. More would hide the other jobs.
 const MAX_STAGES = 12;
 const MAX_TEXT_LENGTH = 600;
-const STATE_KINDS = new Map([['running', 'busy'], ['done', 'good'], ['failed', 'bad'], ['stopped', 'off']]);
-// A command is offered only for a name that is safe in a shell. See `check_name` in `crates/protocol/src/jobs/job.rs`.
-const SAFE_NAME = /^[\w-]+$/;
+const STATE_LEVELS = new Map([['failed', 'critical'], ['running', 'info'], ['stopped', 'off'], ['done', 'ok']]);
 
 const asText = (value) => (typeof value === 'string' ? value.slice(0, MAX_TEXT_LENGTH) : '');
 const asObjects = (value) => (Array.isArray(value) ? value.filter((item) => item !== null && typeof item === 'object') : []);
-const isLive = (lease, now) => [lease?.ts, lease?.valid_ms].every(isNumber)
-  && lease.valid_ms > 0 && now < lease.ts + lease.valid_ms + LEASE_GRACE_MS;
 
-export class JobsView {
-  constructor(store) {
-    this.store = store;
-    this.title = 'Jobs';
-    this.isLoading = false;
-    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
-    this.empty = el('section', { class: 'empty card', hidden: true },
-      el('h2', {}, 'No jobs yet'),
-      el('p', { class: 'muted' },
-        'A job computes a result from records or files, with SQL or with your own programs. It is defined in a file:'),
-      el('pre', {}, el('code', {}, `${CLI} job run FILE.toml`)),
-      el('p', { class: 'muted' }, 'A server keeps jobs running, and distributes their tasks to workers:'),
-      el('pre', {}, el('code', {}, 'aklight-jobs server')));
-    this.jobs = table(['Job', 'State', 'Progress', 'Runs', 'Rows', 'Retries', 'Dead letters', 'Last result', 'Error']);
-    this.workers = table(['Worker', 'Score', 'Busy', 'Done', 'Failed']);
-    this.jobsNote = el('p', { class: 'muted' });
-    this.workersNote = el('p', { class: 'muted' });
-    this.server = el('p', { class: 'server' });
-    this.body = el('div', { class: 'stack-large', hidden: true },
-      el('section', { class: 'card padded jobs' }, el('h2', {}, 'Jobs'), this.jobs.root, this.jobsNote),
-      el('section', { class: 'card padded workers' }, el('h2', {}, 'Server and workers'),
-        this.server, this.workers.root, this.workersNote));
-    this.root = el('div', {}, el('h1', { class: 'visually-hidden' }, 'Jobs'), this.statusLine, this.empty, this.body);
-    this.load();
-    this.timer = setInterval(() => this.isLoading || this.load(), POLL_INTERVAL_MS);
-  }
-
-  async load() {
-    this.isLoading = true;
-    try {
-      await this.store.clockReady;
-      const [{ records }, server] = await Promise.all([get('api/last', { match: 'jobs/status/+' }), this.loadServer()]);
-      this.statusLine.hidden = true;
-      this.render(records.filter(({ payload }) => STATE_KINDS.has(payload?.state)), server);
-    } catch (error) {
-      setText(this.statusLine, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
-      this.statusLine.hidden = false;
-    }
-    this.isLoading = false;
-  }
-
-  /** Returns the lease, if a server is present. An account may see jobs without the permission to read the lease. */
-  async loadServer() {
-    try {
-      const lease = (await get('api/last', { match: 'jobs/server' })).records[0]?.payload;
-      return isLive(lease, this.store.now()) ? { lease } : { isAbsent: true };
-    } catch (error) {
-      if (!error.isForbidden) throw error;
-      return { denial: `Access denied: ${error.message}` };
-    }
-  }
-
-  render(jobs, { lease = null, isAbsent = false, denial = null }) {
-    this.body.hidden = jobs.length === 0 && !lease;
-    this.empty.hidden = !this.body.hidden;
-    fillTable(this.jobs, this.jobsNote, jobs, (job) => jobRow(job, isAbsent, this.store.now()),
-      `No jobs yet. Start one with: ${CLI} job run FILE.toml`);
-    this.server.hidden = !lease;
-    this.server.replaceChildren(badge('good', asText(lease?.server)),
-      el('span', { class: 'muted' }, ` · running queries: ${formatCount(lease?.queries)}`));
-    const emptyText = lease ? 'No workers running.'
-      : denial ?? 'No jobs server running. Start one with: aklight-jobs server';
-    fillTable(this.workers, this.workersNote, asObjects(lease?.workers), workerRow, emptyText);
-  }
-
-  update() {}
-
-  dispose() { clearInterval(this.timer); }
+/** Polls the lease of the jobs server. It is null if none is running. */
+export function pollJobsServer() {
+  return poll('server', null, async () => {
+    const lease = (await get('api/last', { match: 'jobs/server' })).records[0]?.payload;
+    return [lease?.ts, lease?.valid_ms].every(isNumber) && lease.valid_ms > 0 && now() < lease.ts + lease.valid_ms + LEASE_GRACE_MS ? lease : null;
+  });
 }
 
-/** Returns a bar that is filled to a fraction from 0 to 1. */
-function meter(fraction) {
-  const inner = el('i');
-  // The content security policy forbids the attribute `style`, but not the property.
-  inner.style.width = `${Math.min(100, Math.max(0, fraction * 100))}%`;
-  return el('span', { class: 'meter', 'aria-hidden': 'true' }, inner);
-}
+export const noJobsServer = () => muted('No jobs server is running. With deploy/single.yml, add COMPOSE_PROFILES=jobs to deploy/.env; otherwise start “aklight-jobs server”.');
 
-function renderProgress(rawStages) {
+function progressOf({ stages: rawStages }) {
   const stages = asObjects(rawStages).filter(({ tasks, done }) => isNumber(tasks) && isNumber(done));
   const [done, tasks] = ['done', 'tasks'].map((field) => stages.reduce((sum, stage) => sum + stage[field], 0));
   if (tasks <= 0) return NO_VALUE;
   const stageTexts = stages.slice(0, MAX_STAGES).map((stage) => `${formatCount(stage.done)}/${formatCount(stage.tasks)}`);
-  if (stages.length > MAX_STAGES) stageTexts.push('…');
-  return [`${formatCount(done)} of ${formatCount(tasks)} tasks`, meter(done / tasks),
-    stages.length > 1 ? el('small', {}, `stages: ${stageTexts.join(' · ')}`) : null];
+  return [`${formatCount(done)} of ${formatCount(tasks)} tasks`, meter(100 * done / tasks, null), stages.length > 1 && small(`stages: ${stageTexts.join(' · ')}`, stages.length > MAX_STAGES && ' …')];
 }
 
-function jobRow({ topic, payload }, hasNoServer, now) {
-  const { state, stages, runs, rows, retries, dead, answer_ts: resultTime, error } = payload;
-  const name = topic.split('/')[2];
-  const isOrphan = state === 'running' && hasNoServer;
-  const hint = el('small', {}, el('code', {}, SAFE_NAME.test(name) ? `${CLI} job dead-letters ${name}` : `${CLI} job dead-letters`));
-  return el('tr', {}, el('th', { scope: 'row' }, name),
-    el('td', {}, badge(isOrphan ? 'warn' : STATE_KINDS.get(state), state),
-      isOrphan ? el('small', {}, 'no server running') : null),
-    el('td', { class: 'progress' }, renderProgress(stages)), countCell(runs), countCell(rows), countCell(retries),
-    isNumber(dead) && dead > 0 ? el('td', {}, badge('warn', formatCount(dead)), hint) : countCell(dead),
-    el('td', { class: 'num' }, isNumber(resultTime) ? `${formatDuration(now - resultTime)} ago` : NO_VALUE),
-    el('td', { class: 'reason' }, asText(error) || NO_VALUE));
+function jobButtons({ name, state, dead, error }) {
+  const path = `jobs/${encodeURIComponent(name)}`;
+  const act = async (action) => `${(await send('POST', `${path}/${action}`, {})).done.replace(/^t/, 'T')}.`;
+  async function showFailures() {
+    const failures = await get(`${path}/failures`);
+    const columns = [['Input', ({ record }) => messageBody(record), 'text'], ['Error', (item) => [messageBody(item.error), small(item.command)], 'text']];
+    infoDialog(`Failures of ${name}`, failures.error && el('pre', { class: 'output', tabindex: 0 }, failures.error), table({ name: 'job-failures', rows: failures.dead_letters, pageRows: Infinity, columns, empty: 'No dead letters.' }));
+  }
+  return buttons((dead > 0 || Boolean(error)) && actionButton('Failures', showFailures), may('write', JOB_COMMANDS) && [
+    state === 'running' && confirmButton('Stop', `Stop the job ${name}? Its current run is discarded.`, () => act('stop')),
+    (dead > 0 || ['failed', 'stopped'].includes(state)) && actionButton('Retry', () => act('retry'))]);
 }
 
-function workerRow({ name, score, busy, slots, done, failed }) {
-  return el('tr', {}, el('th', { scope: 'row' }, asText(name)),
-    el('td', { class: 'progress' }, formatCount(score), isNumber(score) ? meter(score / 100) : null),
-    el('td', { class: 'num' }, `${formatCount(busy)} of ${formatCount(slots)}`), countCell(done), countCell(failed));
+function jobTable(jobs, hasNoServer) {
+  const rank = ({ state }) => [...STATE_LEVELS.keys()].indexOf(state);
+  return table({
+    name: 'jobs', rows: jobs.sort((a, b) => rank(a) - rank(b)), key: ({ name }) => name, level: ({ state }) => STATE_LEVELS.get(state), empty: `No jobs yet. Start one with: ${CLI} job run FILE.toml`,
+    columns: [
+      ['Job', ({ name, error }) => [name, small(asText(error))], 'name'],
+      ['State', ({ state }) => (state === 'running' && hasNoServer ? [badge('warning', state), small('no server running')] : badge(STATE_LEVELS.get(state), state))],
+      ['Progress', progressOf, 'usage'], ['Runs', ({ runs }) => countCell(runs), 'num'], ['Rows', ({ rows }) => countCell(rows), 'num'], ['Retries', ({ retries }) => countCell(retries), 'num'],
+      ['Dead letters', ({ dead }) => (isNumber(dead) && dead > 0 ? badge('warning', formatCount(dead)) : countCell(dead)), 'num'],
+      ['Last result', ({ answer_ts: time }) => (isNumber(time) ? `${formatDuration(now() - time)} ago` : NO_VALUE), 'num'], ['', jobButtons],
+    ],
+  });
+}
+
+function serverStatus(lease) {
+  if (!lease) return noJobsServer();
+  return [el('p', {}, badge('ok', `${asText(lease.server)} · running queries: ${formatCount(lease.queries)}`)), table({
+    name: 'workers', rows: asObjects(lease.workers), empty: 'No workers running. The server runs all tasks itself.',
+    columns: [
+      ['Worker', ({ name }) => asText(name)], ['Score', ({ score }) => [formatCount(score), meter(score, null)], 'usage'],
+      ['Busy', ({ busy, slots }) => `${formatCount(busy)} of ${formatCount(slots)}`, 'num'], ['Done', ({ done }) => countCell(done), 'num'], ['Failed', ({ failed }) => countCell(failed), 'num'],
+    ],
+  })];
+}
+
+export function jobsView() {
+  const server = pollJobsServer();
+  const jobs = poll('jobs', null, async () => (await get('api/last', { match: 'jobs/status/+' })).records
+    .filter(({ payload }) => STATE_LEVELS.has(payload?.state)).map(({ topic, payload }) => ({ ...payload, name: topic.split('/')[2] })));
+  return [heading('Jobs'), whenLoaded(jobs, (list) => (list.length === 0 && server.value === null
+    ? emptyState('No jobs yet', muted('A job computes a result from records or files, with SQL or with your own programs. It is defined in a file:'), code(`${CLI} job run FILE.toml`), noJobsServer())
+    : [card('All jobs', jobTable(list, server.value === null)), card('Server and workers', whenLoaded(server, serverStatus))]))];
 }

@@ -3,7 +3,8 @@
 // The session is a cookie that scripts cannot read, and a secret that `api.js` stores. All tabs of a browser share
 // them, so they are all reloaded when one of them logs in or out.
 
-import { field, form } from '../components/forms.js';
+import { field, form } from '../components/form.js';
+import { code, muted } from '../components/layout.js';
 import { CLI } from '../generated/settings.js';
 import { send, sleep } from '../lib/api.js';
 import { el } from '../lib/dom.js';
@@ -60,8 +61,8 @@ export async function logInWithLink(token, onRetry) {
 /** Creates the login form. `reason` is shown as its error. */
 export function loginForm(reason) {
   const fields = [
-    field('Username', { name: 'username', autocomplete: 'username', required: true }),
-    field('Password', { name: 'password', type: 'password', autocomplete: 'current-password', required: true }),
+    field('username', 'Username', { autocomplete: 'username', required: true }),
+    field('password', 'Password', { type: 'password', autocomplete: 'current-password', required: true }),
   ];
   const submit = async ({ username, password }) => {
     await logIn(username, password);
@@ -71,6 +72,6 @@ export function loginForm(reason) {
     el('h1', {}, 'Log in'),
     form({ id: 'login', fields, button: 'Log in', submit, initialError: reason }),
     el('h2', {}, 'No password?'),
-    el('p', { class: 'muted' }, 'Run this command on the broker’s host to get a login link:'),
-    el('pre', {}, el('code', {}, `${CLI} users login-link`)));
+    muted('Run this command on the broker’s host to get a login link:'),
+    code(`${CLI} users login-link`));
 }

@@ -1,105 +1,85 @@
-// The default view: hosts, and every container in one table.
+// The default view: what needs attention, the hosts, the pinned charts, and the containers.
 
-import { summarizeAlerts } from '../components/consumer_status.js';
-import { ContainerTable } from '../components/container_table.js';
-import { HostCards } from '../components/host_cards.js';
-import { METRICS } from '../generated/metrics.js';
-import { get, isAuthRequired } from '../lib/api.js';
-import { STATE_KINDS, containerState } from '../lib/container_state.js';
-import { el, setText } from '../lib/dom.js';
-import { pluralize } from '../lib/format.js';
-import { DOCKER_TOPICS, compileFilter } from '../lib/topics.js';
+import { alertList } from '../components/alert_list.js';
+import { pollQuery, queryChart } from '../components/chart.js';
+import { containerParameters, containerTable, limitOf, moreEntities, stateOf } from '../components/container_table.js';
+import { confirmButton } from '../components/dialog.js';
+import { badge, buttons, card, code, emptyState, heading, link, meter, muted, searchInput, small, usageLevel, whenLoaded } from '../components/layout.js';
+import { table } from '../components/table.js';
+import { changeSetting, isAuthRequired, loadSettings } from '../lib/api.js';
+import { el } from '../lib/dom.js';
+import { formatBytes, formatCompact, formatCount, formatPercent, formatRate, pluralize } from '../lib/format.js';
+import { entityLink, loadOverview } from '../lib/overview.js';
+import { activeConsumers, isSilenced, may, mayChangeRules, pollAlerts, pollServer } from '../lib/session.js';
+import { currentParameters, linkTo, poll } from '../lib/view_state.js';
+import { addHostButton } from './add_host.js';
+import { formatSkew, removeHostButton } from './host.js';
 
-// The text of the filter. It is kept while other views are shown.
-let filterText = '';
+// The producers' default interval is one or two seconds.
+const OVERVIEW_INTERVAL_MS = 1000;
+const CHARTS_INTERVAL_MS = 30000;
+const HOST_ROWS = 10;
+const MAX_ALERTS = 3;
+const LEVEL_NAMES = [['critical', 'critical'], ['warning', 'with warnings'], ['info', 'starting or with notices'], ['ok', 'running'], ['off', 'not running']];
 
-export class OverviewView {
-  constructor(store) {
-    this.store = store;
-    this.title = 'Overview';
-    this.hosts = new HostCards(store);
-    this.table = new ContainerTable(store);
-    this.filterInput = el('input', {
-      type: 'search', id: 'filter', autocomplete: 'off', spellcheck: 'false',
-      placeholder: 'Filter by text or topic pattern: metrics/docker/+/web-#',
-      'aria-label': 'Filter containers', 'aria-keyshortcuts': '/',
-      oninput: () => { filterText = this.filterInput.value; this.update(); },
-      onkeydown: (event) => { if (event.key === 'Escape') this.clear(); },
-    });
-    this.filterInput.value = filterText;
-    this.totals = el('p', { class: 'totals', role: 'status', 'aria-live': 'polite' });
-    this.summary = el('a', { class: 'summary', href: '#/alerts' });
-    this.noMatches = el('p', { class: 'message', hidden: true }, 'No matching containers. ', el('button', { type: 'button', onclick: () => this.clear() }, 'Show all'));
-    this.empty = el('section', { class: 'empty card', hidden: true });
-    const label = el('label', { class: 'filter' }, this.filterInput, el('kbd', { 'aria-hidden': 'true' }, '/'));
-    this.body = el('div', { class: 'stack-large' }, this.summary, this.hosts.root, el('div', { class: 'toolbar' }, label, this.totals), this.table.root, this.noMatches);
-    this.forbidden = el('p', { class: 'message', role: 'status', hidden: true });
-    this.root = el('div', {}, this.forbidden, this.empty, this.body);
-    this.renderEmptyState();
+function alertsSummary() {
+  const [alerts, consumers] = [pollAlerts().value, activeConsumers()];
+  const firing = alerts?.firing.filter((alert) => !isSilenced(alert)) ?? [];
+  if (firing.length > 0) {
+    return card([pluralize(firing.length, 'firing alert'), firing.length > MAX_ALERTS && link('#/alerts', 'Show all')], alertList(firing.slice(0, MAX_ALERTS)));
   }
+  const maxOf = (name) => Math.max(0, ...consumers.map((consumer) => consumer[name] ?? 0));
+  const hasChannel = consumers.some(({ channels = [] }) => channels.some((channel) => channel !== 'console'));
+  return alerts && consumers.length > 0 && el('p', { class: 'summary', key: 'summary' },
+    badge('ok', `No firing alerts. Alerting active: ${pluralize(maxOf('rules'), 'rule')}, ${pluralize(maxOf('containers'), 'container')}.`),
+    !hasChannel && [' Nobody is notified yet. ', may('admin') && link('#/settings/channels', 'Add a notification channel')]);
+}
 
-  async renderEmptyState() {
-    const cluster = await get('cluster').catch(() => null);
-    const address = cluster?.brokers[0]?.address || `${location.hostname}:7000`;
-    this.empty.replaceChildren(
-      el('h1', {}, 'No producers yet'),
-      el('p', {}, 'This broker has no samples. Start a producer on the host that you want to monitor:'),
-      el('pre', {}, el('code', {}, `aklight producer --brokers ${address}`)),
-      ...(isAuthRequired() ? [el('p', {}, 'Authentication is required, so the producer also needs a key (--key) and the cluster’s CA certificate (--ca).')] : []),
-      el('p', { class: 'muted' }, 'Samples appear here automatically within a few seconds.'));
-  }
+function hostTable(hosts) {
+  const usageCell = (percent, detail) => [el('b', { 'data-level': usageLevel(percent) }, formatPercent(percent)), ' ', el('span', { class: 'muted' }, detail), meter(percent)];
+  return [table({
+    name: 'hosts', rows: hosts.items, pageRows: Infinity, key: ({ key }) => key, level: ({ level }) => level, empty: 'No matching hosts.',
+    columns: [
+      ['Host', (host) => [link(entityLink(host), host.name), small(host.metrics.get('system')?.os), el('small', { 'data-level': 'warning' }, formatSkew(host.clockOffset))], 'name'],
+      ['State', (host) => [stateOf(host), host.isStale && removeHostButton(host)], 'state'],
+      ['CPU', (host) => usageCell(host.current('cpu') / host.cpus, `of ${host.cpus} CPU`), 'num usage cpu'],
+      ['Memory', (host) => usageCell(host.current('memory'), `of ${formatBytes(host.number('memory', 'limit_bytes'))}`), 'num usage'],
+      ['Fullest disk', ({ fileSystems: [fullest] }) => usageCell(fullest?.usedPercent, fullest?.mount), 'usage'],
+      ['Load', (host) => formatCompact(host.current('system')), 'num optional'],
+      ['Network', (host) => formatRate(host.current('network')), 'num optional'],
+      ['Containers', ({ running, problems }) => [`${formatCount(running)} running`, problems > 0 && el('small', { 'data-level': 'warning' }, `${formatCount(problems)} with problems`)], 'num'],
+    ],
+  }), moreEntities('hosts', hosts)];
+}
 
-  clear() {
-    filterText = '';
-    this.filterInput.value = '';
-    this.update();
-    this.filterInput.focus();
-  }
+function pinnedCharts() {
+  const { value: charts = [] } = may('read') ? poll('charts', null, () => loadSettings('charts'), CHARTS_INTERVAL_MS) : { value: [] };
+  const isUnique = (title) => charts.filter(({ value }) => value.title === title).length === 1;
+  return charts.length > 0 && el('div', { class: 'charts', key: 'charts' }, charts.map((setting) => {
+    const { title, expr } = setting.value;
+    const footer = buttons(link(linkTo(['explore'], { expr }), 'Explore'), mayChangeRules() && confirmButton('Unpin', `Remove “${title}” from the overview of all users?`, () => changeSetting('charts', setting)));
+    return queryChart(isUnique(title) ? title : `${title} (${setting.name})`, pollQuery(setting.name, expr, { last: 60 }), { footer });
+  }));
+}
 
-  update() {
-    const { store } = this;
-    const all = store.visible(store.containers);
-    const isEmpty = store.ready && all.length === 0 && store.visible(store.hosts).length === 0;
-    const denial = store.forbidden.get(DOCKER_TOPICS);
-    setText(this.forbidden, denial ? `Access denied: ${denial}` : '');
-    this.forbidden.hidden = !denial;
-    this.empty.hidden = !isEmpty || Boolean(denial);
-    this.body.hidden = isEmpty || !store.ready;
-    const isMatch = compileFilter(filterText);
-    const matching = all.filter((entity) => isMatch(this.searchTerms(entity)));
-    this.hosts.update();
-    const active = store.consumerStatuses().filter(({ isActive }) => isActive);
-    const maxOf = (field) => Math.max(0, ...active.map((item) => item[field] ?? 0));
-    setText(this.summary, active.length ? `Alerting active: ${pluralize(maxOf('rules'), 'rule')}, ${pluralize(maxOf('containers'), 'container')}. ${summarizeAlerts(store)}` : '');
-    this.summary.hidden = active.length === 0;
-    this.table.update(matching);
-    this.table.root.hidden = matching.length === 0;
-    this.noMatches.hidden = matching.length > 0 || all.length === 0;
-    setText(this.totals, this.totalsText(all, matching));
-  }
+function noHosts() {
+  return emptyState('No hosts yet', isAuthRequired() ? muted('No producer has sent samples. An administrator can add a host.')
+    : [muted('No producer has sent samples. Start one on the host that you want to monitor:'), code(`aklight producer --brokers ${pollServer().value.line}`)]);
+}
 
-  totalsText(all, matching) {
-    const kinds = matching.map((entity) => containerState(entity, this.store).kind);
-    const names = { bad: 'failing', warn: 'restarting', busy: 'starting', good: 'running', off: 'not running' };
-    const parts = STATE_KINDS.map((kind) => [kinds.filter((item) => item === kind).length, names[kind]]).filter(([n]) => n > 0);
-    const total = matching.length === all.length ? pluralize(all.length, 'container') : `${matching.length} of ${all.length} containers`;
-    const { topics } = this.store.omitted;
-    return [total, ...parts.map(([n, name]) => `${n} ${name}`), topics && `${topics} topics omitted`].filter(Boolean).join(' · ');
-  }
-
-  searchTerms(entity) {
-    const topic = `${entity.producer}/${entity.container}`;
-    const state = containerState(entity, this.store);
-    const labels = Object.entries(entity.info ?? {}).filter(([name]) => name.includes('.')).map(([, value]) => value);
-    return {
-      topics: ['', ...METRICS.map(({ name }) => `/${name}`)].map((rest) => `metrics/docker/${topic}${rest}`),
-      words: [entity.name, entity.host, entity.info?.image ?? '', entity.info?.id ?? '', state.text, state.detail, ...labels],
-    };
-  }
-
-  /** Moves the focus to the filter. The key `/` does this. */
-  focusFilter() {
-    this.filterInput.focus();
-    this.filterInput.select();
-  }
+export function overviewView() {
+  const { search, hosts: hostRows } = currentParameters();
+  const parameters = { ...containerParameters(), search, hosts: limitOf(hostRows, HOST_ROWS) };
+  const overview = poll('overview', parameters, () => loadOverview(parameters), OVERVIEW_INTERVAL_MS);
+  const totals = ({ total, matching, levels }) => [matching === total ? pluralize(total, 'container') : `${formatCount(matching)} of ${pluralize(total, 'container')}`,
+    ...LEVEL_NAMES.filter(([level]) => levels[level]).map(([level, name]) => `${formatCount(levels[level])} ${name}`)].join(' · ');
+  return [
+    heading('Overview', searchInput('Filter hosts and containers', 'Filter by name, image or state'), addHostButton()),
+    !search && alertsSummary(),
+    whenLoaded(overview, ({ hosts, containers }) => (hosts.total + containers.total === 0 ? [noHosts(), pinnedCharts()] : [
+      hosts.matching > 0 && card('Hosts', hostTable(hosts)),
+      !search && pinnedCharts(),
+      card(['Containers', el('p', { class: 'muted totals' }, totals(containers))], containerTable(containers, { showsHost: hosts.total > 1 })),
+    ])),
+  ];
 }

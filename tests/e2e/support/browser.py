@@ -5,18 +5,18 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Error, expect, sync_playwright
 
 TIMEOUT_SECONDS = 30
 DESKTOP = {"width": 1360, "height": 860}
-TALL = {"width": 1360, "height": 940}
 PHONE = {"width": 390, "height": 844}
 # Without a GPU, animations would use much CPU.
 CONTEXT_OPTIONS = {"viewport": DESKTOP, "reduced_motion": "reduce"}
 # Chromium logs these while a broker is down or starting.
 RECONNECT_ERRORS = ("net::ERR_CONNECTION", "net::ERR_INCOMPLETE", "net::ERR_EMPTY", "net::ERR_SOCKET", "status of 503")
 # JavaScript expressions for the visible rows of the container table, and for their names.
-ROWS = "[...document.querySelectorAll('.containers tbody tr')].filter(r => r.offsetParent)"
+ROWS = "[...document.querySelectorAll('.containers tbody tr:not(.group)')].filter(r => r.offsetParent)"
 NAMES = f"{ROWS}.map(r => r.querySelector('a').textContent)"
 
 expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
@@ -106,8 +106,8 @@ def wait_for_js(page, expression, seconds=TIMEOUT_SECONDS):
 
 
 def expect_connection(page, state, seconds=TIMEOUT_SECONDS):
-    """Waits until the navigation bar shows the state `live` or `reconnecting`."""
-    expect(page.locator("body > header").get_by_role("status")).to_have_text(state, timeout=seconds * 1000)
+    """Waits until the navigation shows the state `live` or `reconnecting`."""
+    expect(page.locator("#connection")).to_have_text(state, timeout=seconds * 1000)
 
 
 def container_table(page):
@@ -116,36 +116,60 @@ def container_table(page):
     return page.evaluate(f"Object.fromEntries({ROWS}.map(r => [r.querySelector('a').textContent, {cells}]))")
 
 
-def screenshot_views(context, url, directory, container_view, has_history=False):
-    """Saves each view in light, dark and narrow. `container_view` has the form `#/c/PRODUCER/CONTAINER`.
+def open_view(page, fragment):
+    """Goes to a view, and waits until all its parts are loaded."""
+    go_to(page, fragment)
+    # The page is drawn in a task that the event `hashchange` schedules.
+    page.evaluate("new Promise(resolve => setTimeout(() => setTimeout(resolve, 10)))")
+    wait_for_js(page, "document.querySelector('main h1') && !document.querySelector('.loading')")
 
-    The views of 30 days and of custom metrics are empty on a new broker, so they need `has_history`.
-    """
-    host_view = f"#/h/{container_view.split('/')[2]}"
-    views = {
-        "overview": "",
-        "container": container_view,
-        "host": host_view,
-        "alerts": "#/alerts",
-        "cluster": "#/cluster",
-    }
-    if has_history:
-        views |= {"month": f"{host_view}?last=43200", "metrics": "#/metrics"}
-    for name, view in views.items():
-        has_charts = view.startswith(("#/c/", "#/h/"))
-        desktop = {"viewport": TALL if has_charts else DESKTOP}
-        phone = {"viewport": PHONE, "device_scale_factor": 2, "is_mobile": True}
-        for variant, theme, device in (
-            ("light", "light", desktop),
-            ("dark", "dark", desktop),
-            ("narrow", "light", phone),
-        ):
-            with context.browser.new_context(
-                storage_state=context.storage_state(), color_scheme=theme, **device
-            ) as variant_context:
-                page = open_page(variant_context, url + view)
-                expect_connection(page, "live")
-                expect(page.locator(".plot path.line" if has_charts else "main .card:visible").first).to_be_attached()
-                # Rates need two samples.
-                page.wait_for_timeout(3000)
+
+def chart(page, title):
+    return page.locator(".chart", has=page.get_by_role("heading", name=title, exact=True))
+
+
+def row(page, text):
+    """Returns the rows of tables that contain a text."""
+    return page.locator("tbody tr", has_text=text)
+
+
+def press(scope, name):
+    scope.get_by_role("button", name=name, exact=True).click()
+
+
+def submit(scope, button, values=None):
+    """Fills in the fields of a form by their labels, and presses a button."""
+    for label, value in (values or {}).items():
+        control = scope.get_by_label(label, exact=True).and_(scope.locator("input, select, textarea"))
+        (control.select_option if control.evaluate("it => it.tagName") == "SELECT" else control.fill)(value)
+    press(scope, button)
+
+
+def use_dialog(page, opener, button, values=None, within=None):
+    """Opens a dialog with the button `opener`, and submits it."""
+    press(within or page, opener)
+    submit(page.locator("dialog"), button, values)
+
+
+def expect_status(page, text):
+    """Waits for the message that tells the result of an action."""
+    expect(page.locator("#status")).to_contain_text(text)
+
+
+def accessibility_violations(page):
+    """Returns what axe-core finds in the page."""
+    violations = Axe().run(page).response["violations"]
+    return [(page.url, it["impact"], it["id"], it["nodes"][0]["html"]) for it in violations]
+
+
+def screenshot_views(context, url, directory, views):
+    """Saves views in light, dark and narrow. `views` has the fragment of each by the name of its file."""
+    desktop, phone = {"viewport": DESKTOP}, {"viewport": PHONE, "device_scale_factor": 2, "is_mobile": True}
+    for variant, theme, device in (("light", "light", desktop), ("dark", "dark", desktop), ("narrow", "light", phone)):
+        with context.browser.new_context(storage_state=context.storage_state(), color_scheme=theme, **device) as other:
+            page = open_page(other, url)
+            for name, view in views.items():
+                open_view(page, view)
+                # Sparklines and marks have no loading state.
+                page.wait_for_timeout(1500)
                 page.screenshot(path=Path(directory) / f"{name}-{variant}.png")

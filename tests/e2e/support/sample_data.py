@@ -19,6 +19,9 @@ def now_ms():
     return int(time.time() * 1000)
 
 
+BOOT_MS = now_ms() - 26 * HOUR
+
+
 def container(name, image, cpu, memory, **fields):
     """Describes a container. `cpu` is in percent, `memory` in MiB, `net` and `disk` in bytes per second."""
     usage = dict(cpu=cpu, memory=memory, limit_cpus=0, limit_bytes=0, net=4e3, disk=0, pids=9, throttled=0.0)
@@ -82,10 +85,24 @@ def samples(spec, ts):
 
 def host_samples(ts):
     cpu, memory, disk, network = (variation({"name": "host"}, ts, amplitude) for amplitude in (0.15, 0.01, 0.5, 0.25))
+    root = dict(fs_used_percent=63.4, fs_bytes=317 << 30, fs_limit_bytes=500 << 30)
+    # This file system is 95% full, and gains 1% a day.
+    used = 95 + (ts - now_ms()) / (24 * HOUR)
+    media = dict(
+        fs_used_percent=used, mount="/mnt/media", type="ext4", bytes=int(used * 20) << 30, limit_bytes=2000 << 30
+    )
+    system = dict(load5=1.9, load15=1.7, swap_bytes=212 * MIB, swap_limit_bytes=4096 * MIB, os="Debian GNU/Linux 13")
+    system |= dict(uptime_s=(ts - BOOT_MS) % (1000 * HOUR) // 1000, kernel="6.12.43", version="0.1.0")
+    sensors = dict(sensor_cpu_package=52 * cpu, sensor_nvme=41 * memory)
+    top = [[2114, "postgres", 34.0, 910 * MIB], [3020, "node", 71.2, 412 * MIB], [845, "dockerd", 1.1, 96 * MIB]]
     result = {
+        "disk/fs/%2Fmnt%2Fmedia": percent(used, **media),
+        "system": dict(value=1.86 * cpu, unit="count", **system),
+        "temperature": dict(value=max(sensors.values()), unit="°C", **sensors),
+        "processes": dict(value=312, unit="count", top=top),
         "cpu": percent(186 * cpu, cpus=8, limit_cpus=8, limit_percent=23),
         "memory": percent(41.3 * memory, bytes=6766 * MIB, limit_bytes=16384 * MIB),
-        "disk": rate(read_bytes_s=0.9e6 * disk, written_bytes_s=2e6 * disk) | {"fs_used_percent": 63.4},
+        "disk": rate(read_bytes_s=0.9e6 * disk, written_bytes_s=2e6 * disk) | root,
         "network": rate(rx_bytes_s=1.2e6 * network, tx_bytes_s=2.6e6 * network),
         "cost": percent(0.62, bytes=19 * MIB, containers=len(CONTAINERS), dropped=0),
     }
@@ -169,7 +186,7 @@ def events():
     last = dict(last_cpu=minute, last_memory=minute, last_ts=now - 601000)
     died = dict(exit_code=137, oom_killed=True, failed=1, restarts=3)
     payloads = [
-        dict(ts=now - HOUR, event="start", image="shop/report:0.4"),
+        dict(ts=now - HOUR // 2, event="start", image="shop/report:0.4"),
         dict(ts=now - 601000, event="oom", image="shop/report:0.4", **last),
         dict(ts=now - 600000, event="die", last_memory_bytes=[int(m * 1.28 * MIB) for m in minute], **died, **last),
     ]

@@ -1,5 +1,6 @@
 """A fake of Twilio's API, which can inject errors."""
 
+import email.utils
 import json
 import threading
 import urllib.parse
@@ -26,6 +27,8 @@ class FakeTwilio(ThreadingHTTPServer):
     def __init__(self, address, faults=()):
         super().__init__((address, 0), _Handler)
         self.posts, self.faults, self.outcome = [], list(faults), ACCEPTED
+        # The messages that phones have sent, the newest first.
+        self.inbound, self.inbound_polls = [], 0
         self.lock, self.closed = threading.Lock(), threading.Event()
         # The settings of a consumer that uses this server.
         self.env = {
@@ -41,6 +44,12 @@ class FakeTwilio(ThreadingHTTPServer):
         self.closed.set()
         self.shutdown()
         self.server_close()
+
+    def receive(self, sender, body):
+        """Adds a message from a phone, as https://www.twilio.com/docs/messaging/api/message-resource describes it."""
+        message = {"sid": f"SM{len(self.inbound) + 10**9:032}", "direction": "inbound", "status": "received"}
+        message |= {"from": f"whatsapp:{sender}", "to": f"whatsapp:{self.env['TWILIO_FROM_NUMBER']}", "body": body}
+        self.inbound.insert(0, message | {"date_created": email.utils.formatdate(localtime=True), "error_code": None})
 
     def accepted(self):
         """Returns the form of each message that was accepted."""
@@ -64,6 +73,11 @@ class _Handler(BaseHTTPRequestHandler):
             self._respond(outcome, {"code": 20000 + outcome, "message": "fake", "status": outcome})
 
     def do_GET(self):
+        query = dict(urllib.parse.parse_qsl(urllib.parse.urlsplit(self.path).query))
+        if query.get("To") == f"whatsapp:{self.server.env['TWILIO_FROM_NUMBER']}":
+            self._respond(200, {"messages": self.server.inbound})
+            self.server.inbound_polls += 1
+            return
         # After a request without a response, the consumer checks whether the message was sent.
         messages = [
             {"to": form["To"], "from": form["From"], "body": form.get("Body", ""), "status": "sent", "sid": "SM0"}

@@ -1,0 +1,51 @@
+"""Runs the commands that Connect in the web UI shows, with the real clients."""
+
+import json
+import re
+
+import yaml
+
+from support.browser import expect_connection, open_view, submit
+from support.wait import wait_for
+
+OTLP_APPLICATION = """
+from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
+provider = MeterProvider(metric_readers=[PeriodicExportingMetricReader(OTLPMetricExporter())])
+provider.get_meter("shop").create_counter("sales").add(7)
+provider.shutdown()
+"""
+
+
+def check_snippets(page, shell, prefix):
+    """Creates the keys `PREFIX-otlp` and so on as the user of `page`, and checks the effect of each snippet."""
+
+    def run(client, more=""):
+        open_view(page, f"#/connect/{client}")
+        submit(page, "Create key", {"Name of the client": f"{prefix}-{client}"})
+        # In a subshell, because the snippets export variables.
+        return shell.run(f"(set -e\n{page.inner_text('.copy-box code')}\n{more}\n)")
+
+    def query(promql):
+        script = "async query => (await (await import('./page/lib/api.js')).get('api/v1/query', {query})).data.result"
+        return [series["value"][1] for series in page.evaluate(script, promql)]
+
+    expect_connection(page, "live")
+    run("curl")
+    wait_for(lambda: query(f'aklight_value{{topic="metrics/{prefix}-curl/orders"}}') == ["42"])
+    run("otlp", f"python -c '{OTLP_APPLICATION}'")
+    wait_for(lambda: query(f'sales_total{{job="{prefix}-otlp"}}') == ["7"])
+    group = f"kcat $KAFKA -X auto.offset.reset=earliest -c 1 -q -G {prefix}-kafka-readers {prefix}-kafka.events"
+    assert run("kafka", group) == "hello\nhello\n"
+    assert run("mqtt") == f"{prefix}-mqtt/temperature 21.5\n"
+    assert re.search('"Body": "hello"', run("sqs"))
+
+    # Neither Debian nor conda-forge has Grafana, so curl sends the request that its file describes.
+    [source] = yaml.safe_load(run("grafana", "cat aklight.yaml"))["datasources"]
+    secrets = source["secureJsonData"]
+    header = f"-H '{source['jsonData']['httpHeaderName1']}: {secrets['httpHeaderValue1']}'"
+    ca = f"--cacert <(echo '{secrets['tlsCACert']}')" if source["jsonData"]["tlsAuthWithCACert"] else ""
+    assert json.loads(shell.run(f"curl -fsS {ca} {header} {source['url']}/api/v1/query?query=sales_total"))["data"][
+        "result"
+    ]
