@@ -107,8 +107,9 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     wait_until("a majority stores records", || {
         client.request("PRODUCE|t|k|after").starts_with("ACK|")
     });
-    cluster.agreed_leader("metadata");
-    assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    wait_until("a majority stores metadata", || {
+        client.request("REGISTER_CONSUMER|c|1").starts_with("OK|")
+    });
     wait_until("it reports that it is ready", || cluster.get(3, "/readyz").0 == 200);
 }
 

@@ -319,7 +319,14 @@ impl FakeBroker {
         let state = self.lock();
         for line in &state.lines {
             let command = Command::decode(line.as_bytes());
-            assert!(matches!(command, Ok(Command::RegisterProducer { .. })), "{line}");
+            // A producer requests its scrape targets on a connection of its own, which begins with a PING.
+            let is_expected = matches!(
+                command,
+                Ok(Command::RegisterProducer { .. }
+                    | Command::Ping { .. }
+                    | Command::Settings { .. })
+            );
+            assert!(is_expected, "{line}");
         }
         assert!(state.partitions[0].iter().all(|record| !record.sample.is_null()), "not JSON");
         state.partitions[0].clone()
