@@ -34,7 +34,8 @@ def check_snippets(page, shell, prefix):
     expect_connection(page, "live")
     run("curl")
     wait_for(lambda: query(f'aklight_value{{topic="metrics/{prefix}-curl/orders"}}') == ["42"])
-    run("otlp", f"python -c '{OTLP_APPLICATION}'")
+    # Python's requests prefers these variables, which some machines set, to the exporter's certificate.
+    run("otlp", f"env -u REQUESTS_CA_BUNDLE -u CURL_CA_BUNDLE python -c '{OTLP_APPLICATION}'")
     wait_for(lambda: query(f'sales_total{{job="{prefix}-otlp"}}') == ["7"])
     group = f"kcat $KAFKA -X auto.offset.reset=earliest -c 1 -q -G {prefix}-kafka-readers {prefix}-kafka.events"
     assert run("kafka", group) == "hello\nhello\n"
