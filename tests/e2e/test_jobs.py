@@ -334,7 +334,7 @@ def test_an_invalid_record_is_named_or_skipped_or_becomes_a_dead_letter(jobs):
         assert jobs.listing(line)[0].endswith("|hello")
 
 
-def test_the_web_ui_runs_sql_and_stops_and_retries_a_job(jobs, context):
+def test_the_web_ui_runs_sql_and_stops_and_retries_a_job(jobs, context, tmp_path):
     jobs.run_only("server1")
     page = browser.open_page(context, f"{jobs.cluster[1].url}/#/explore/sql")
     browser.submit(page, "Run", {"SQL": """select '<b>"a",' || chr(10) || 'b' as text, 6 * 7 as n"""})
@@ -343,14 +343,15 @@ def test_the_web_ui_runs_sql_and_stops_and_retries_a_job(jobs, context):
     expect(page.get_by_role("alert")).to_contain_text("nowhere")
 
     jobs.produce("ui/input", ["x"])
-    jobs.write("ui.sh", "#!/bin/sh\necho 'no disk' >&2; exit 1\n")
+    repaired = tmp_path / "repaired"
+    jobs.write("ui.sh", f"#!/bin/sh\ntest -e {repaired} && exec cat\nread -r _ || exit 0\necho 'no disk' >&2; exit 1\n")
     jobs.aklight("job", "run", jobs.write("ui.toml", "from = 'ui/input'\nmap = 'ui.sh'\ninto = 'out/ui'\nevery = '1s'"))
     browser.open_view(page, "#/jobs")
     job = page.locator(".jobs tr", has=page.get_by_role("rowheader", name="ui", exact=True))
     browser.press(job, "Failures")
     expect(page.locator("dialog")).to_contain_text("no disk")
     browser.press(page, "Close")
-    jobs.write("ui.sh", "#!/bin/sh\ncat\n")
+    repaired.touch()
     browser.press(job, "Retry")
     wait_for_job(lambda: jobs.listing("LAST|out/ui"), "the dead letter is processed")
     browser.use_dialog(page, "Stop", "Stop", within=job)
