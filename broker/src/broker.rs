@@ -45,6 +45,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::auth_mode::{AuthConfigError, AuthMode, web_ui_url};
 use crate::config::{BrokerArgs, BrokerConfig};
+use crate::object_storage::ObjectStoreClient;
 use crate::{peer, runtime};
 
 /// The number of file descriptors reserved for the metadata's files, listeners, connections to other
@@ -88,6 +89,9 @@ pub enum StartError {
     /// The broker's certificate cannot be used.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
+    /// The object store is configured wrongly.
+    #[error("--object-store cannot be used: {0}")]
+    ObjectStore(io::Error),
     /// The node (the store with its replication) does not start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -139,6 +143,12 @@ impl Broker {
         auth_mode.log_mode(&config, address, &events);
         let ui_url = web_ui_url(&config, http_address, &addresses.http);
         let stopping = CancellationToken::new();
+        let object_storage = match &config.object_store {
+            Some(url) => Some(Arc::new(
+                ObjectStoreClient::new(url, stopping.clone()).map_err(StartError::ObjectStore)?,
+            ) as _),
+            None => None,
+        };
         let store = Arc::new(OnceLock::new());
         let http_handler = http::HttpServer::new(
             store.clone(),
@@ -174,7 +184,10 @@ impl Broker {
         } else {
             Arc::new(NoPeers)
         };
-        let environment = build_environment(clock.clone(), transport, authenticator);
+        let environment = NodeEnvironment {
+            object_storage,
+            ..build_environment(clock.clone(), transport, authenticator)
+        };
         let config = match disk_bytes(&config.store.data_dir) {
             Ok(bytes) => config.with_disk_size(bytes),
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
@@ -325,7 +338,14 @@ fn build_environment(
     let open_log = Arc::new(move |dir: &Path, options: LogOptions| {
         Log::open(RealDisk::shared(), dir, options, log_clock.clone())
     });
-    NodeEnvironment { disk: RealDisk::shared(), open_log, clock, transport, authenticator }
+    NodeEnvironment {
+        disk: RealDisk::shared(),
+        open_log,
+        clock,
+        transport,
+        authenticator,
+        object_storage: None,
+    }
 }
 
 async fn join_server(name: &str, mut task: JoinHandle<io::Result<()>>) {

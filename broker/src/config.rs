@@ -17,12 +17,14 @@ use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_net::{ClientLimits, host_of};
 use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_store::transport::Peer;
-use aklight_store::{SeriesConfig, StoreConfig};
+use aklight_store::{PlacementConfig, SeriesConfig, StoreConfig, TieringConfig};
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use humantime::parse_duration;
 pub use listeners::{ListenerArgs, ListenerConfig};
 use listeners::{parse_address, port_of, split_list};
+
+use crate::object_storage::ObjectStoreUrl;
 pub use security::{SecurityArgs, TlsMode};
 
 /// The maximum number of partitions of the stream `default`. Every read of a pattern covers all of them.
@@ -41,6 +43,9 @@ const CONNECTIONS_LIMIT: usize = 1_000_000;
 /// By default, the broker accepts one active series for each of this many bytes of the host's memory. A series takes
 /// under a quarter of that.
 const MEMORY_BYTES_PER_SERIES: u64 = 4096;
+
+/// The length of a label's value in Kubernetes, from which racks are often taken.
+const RACK_BYTES_MAX: usize = 63;
 
 /// One query may take the host's memory divided by this. Up to four run at a time.
 const QUERY_MEMORY_DIVISOR: u64 = 16;
@@ -134,6 +139,41 @@ pub struct BrokerArgs {
     /// Where other brokers connect [default: the host of --listen, and this broker's port in --peers]
     #[arg(long, env = "AKLIGHT_LISTEN_PEER", value_name = "ADDR")]
     pub listen_peer: Option<String>,
+
+    /// This broker's failure domain, such as a rack or an availability zone. The replicas of a partition are spread over
+    /// as many as possible
+    #[arg(long, env = "AKLIGHT_RACK", value_name = "NAME")]
+    pub rack: Option<String>,
+
+    /// How long a broker must be unreachable before its replicas are rebuilt on other brokers
+    #[arg(long, env = "AKLIGHT_REPLICA_REBUILD_DELAY", default_value = "10m", value_name = "DURATION", value_parser = parse_duration)]
+    pub replica_rebuild_delay: Duration,
+
+    /// How much existing data this broker receives in a second for replicas that are moved or rebuilt
+    #[arg(long, env = "AKLIGHT_REBALANCE_RATE", default_value = "64MiB", value_name = "SIZE")]
+    pub rebalance_rate: ByteSize,
+
+    /// Where old records and samples are moved: s3://BUCKET/PREFIX, which is configured by the AWS_* environment
+    /// variables, or a directory that all brokers share [default: they stay on the local disk]
+    #[arg(long, env = "AKLIGHT_OBJECT_STORE", value_name = "URL")]
+    pub object_store: Option<String>,
+
+    /// With --object-store: how much each partition keeps on the local disk
+    #[arg(long, env = "AKLIGHT_LOCAL_RETENTION_SIZE", default_value = "1GiB", value_name = "SIZE")]
+    pub local_retention_size: ByteSize,
+
+    /// With --object-store: how long the samples of metrics stay on the local disk after the end of their day
+    #[arg(long, env = "AKLIGHT_LOCAL_SERIES_RETENTION", default_value = "30d", value_name = "DURATION", value_parser = parse_duration)]
+    pub local_series_retention: Duration,
+
+    /// With --object-store: the memory for data that was read from it
+    #[arg(
+        long,
+        env = "AKLIGHT_OBJECT_STORE_CACHE_SIZE",
+        default_value = "128MiB",
+        value_name = "SIZE"
+    )]
+    pub object_store_cache_size: ByteSize,
 
     /// Allow `aklight debug fault` to inject faults into this broker: for demonstrations and tests
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
@@ -235,6 +275,7 @@ pub struct BrokerConfig {
     /// The address that other brokers connect to. `None` without `--peers`.
     pub(crate) listen_peer: Option<SocketAddr>,
     pub(crate) allow_faults: bool,
+    pub(crate) object_store: Option<ObjectStoreUrl>,
     /// The `host` or `host:port` advertised to clients.
     pub(crate) advertise: Option<String>,
     pub(crate) listeners: ListenerConfig,
@@ -292,6 +333,25 @@ impl BrokerArgs {
         );
         check(self.segment_size.0 >= SEGMENT_BYTES_MIN, "--segment-size must be at least 1MiB");
         check(self.slow_client_timeout.as_secs() > 0, "--slow-client-timeout must be at least 1s");
+        check(self.rebalance_rate >= ByteSize::mib(2), "--rebalance-rate must be at least 2MiB");
+        check(
+            self.replica_rebuild_delay.as_secs() >= 5,
+            "--replica-rebuild-delay must be at least 5s",
+        );
+        check(
+            self.rack.as_ref().is_none_or(|it| {
+                it.len() <= RACK_BYTES_MAX && it.bytes().all(|it| it.is_ascii_graphic())
+            }),
+            "--rack must have at most 63 ASCII characters, without spaces",
+        );
+        check(
+            self.local_retention_size >= ByteSize::mib(1),
+            "--local-retention-size must be at least 1MiB",
+        );
+        check(
+            self.object_store_cache_size >= ByteSize::mib(16),
+            "--object-store-cache-size must be at least 16MiB",
+        );
         check(self.fsync_interval.as_millis() > 0, "--fsync-interval must be at least 1ms");
         check(
             self.retention.is_zero() || self.retention.as_secs() > 0,
@@ -335,10 +395,17 @@ impl BrokerArgs {
             }
         };
         let listeners = self.listeners.resolve(&mut errors);
+        let object_store =
+            self.object_store.as_deref().filter(|it| !it.is_empty()).and_then(|url| {
+                url.parse()
+                    .map_err(|error| errors.push(format!("--object-store is invalid: {error}")))
+                    .ok()
+            });
         match (listen, listen_http) {
             (Some(listen), Some(listen_http)) if errors.is_empty() => Ok(BrokerConfig {
                 listen_peer,
                 listeners,
+                object_store,
                 ..self.build_config(listen, listen_http, peers)
             }),
             _ => Err(ConfigErrors(errors)),
@@ -402,6 +469,16 @@ impl BrokerArgs {
             },
             inflight_bytes_max: to_usize(self.max_inflight),
             series: self.series_config(),
+            placement: PlacementConfig {
+                rack: self.rack.clone().unwrap_or_default(),
+                rebuild_delay: self.replica_rebuild_delay,
+                transfer_bytes_per_second: self.rebalance_rate.0,
+            },
+            tiering: TieringConfig {
+                local_bytes: self.local_retention_size.0,
+                local_series_retention: self.local_series_retention,
+                cache_bytes: self.object_store_cache_size.0,
+            },
         };
         BrokerConfig {
             store,
@@ -427,6 +504,7 @@ impl BrokerArgs {
                 .filter(|interval| !interval.is_zero()),
             security: self.security.clone(),
             listen_peer: None,
+            object_store: None,
             listeners: ListenerConfig::default(),
             allow_faults: self.allow_faults,
             advertise: self.advertise.clone(),
@@ -478,7 +556,10 @@ fn default_http_address(listen: SocketAddr, errors: &mut Vec<String>) -> Option<
 }
 
 /// Parses a list of brokers such as `1@host:7090,2@host:7090`. The list must contain `own_id`.
-fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
+///
+/// # Errors
+/// When the list is invalid, or lacks `own_id`. The text says how to correct it.
+pub fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
     let mut peers: Vec<Peer> = Vec::new();
     for part in split_list(Some(text)) {
         let peer = part.split_once('@').and_then(|(id, address)| {

@@ -13,6 +13,7 @@
 mod auth_mode;
 mod broker;
 pub mod config;
+mod object_storage;
 pub mod peer;
 mod runtime;
 

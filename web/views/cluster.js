@@ -49,7 +49,8 @@ function brokerTable({ brokers, groups, reported_by: reportedBy }) {
   return table({
     name: 'brokers', rows: brokers, level: ({ state }) => BROKER_LEVELS[state],
     columns: [
-      ['Broker', ({ id }) => [id, id === reportedBy && small('this broker')]], ['State', ({ state, fault }) => [badge(fault ? 'warning' : BROKER_LEVELS[state], state), small(fault)]],
+      ['Broker', ({ id }) => [id, id === reportedBy && small('this broker')]], ['State', ({ state, fault, decommissioning }) => [badge(fault ? 'warning' : BROKER_LEVELS[state], state), small(fault ?? (decommissioning ? 'decommissioning' : null))]],
+      ...(brokers.some(({ rack }) => rack) ? [['Rack', ({ rack }) => rack || NO_VALUE]] : []),
       ['Leader of', ledBy, 'text'], ['Address', ({ address }) => address || NO_VALUE], ['HTTP address', ({ http }) => http || NO_VALUE], ['Disk', (broker) => formatBytes(broker.disk_bytes), 'num'],
     ],
   });
@@ -59,7 +60,10 @@ function partitionTable({ brokers, groups, time }) {
   // The last known lag of a dead broker says nothing about its replica.
   const isDead = ({ broker }) => brokers.some(({ id, state }) => id === broker && state === 'dead');
   const levelOf = (replica) => (isDead(replica) ? 'critical' : (replica.lag ?? replica.behind) > MAX_HEALTHY_LAG ? 'warning' : 'ok');
-  const isHealthy = ({ leader, replicas }) => leader !== null && replicas.every((replica) => levelOf(replica) === 'ok');
+  const placement = (group) => [
+    group.under_replicated && badge('critical', 'under-replicated'), group.target_replicas && badge('warning', `moving to ${group.target_replicas.join(', ')}: ${group.reassignment_percent}%`),
+  ].filter(Boolean);
+  const isHealthy = ({ leader, replicas, ...group }) => leader !== null && placement(group).length === 0 && replicas.every((replica) => levelOf(replica) === 'ok');
   const ifPartition = (cell) => (group) => (group.group === 'metadata' ? NO_VALUE : cell(group));
   return table({
     name: 'partitions', rows: filterBySearch(groups, ({ group, stream = '' }) => `${group} ${stream}`).sort((a, b) => Number(isHealthy(a)) - Number(isHealthy(b))),
@@ -68,7 +72,7 @@ function partitionTable({ brokers, groups, time }) {
       ['Partition', ({ group }) => group], ['Stream', ({ stream }) => stream ?? NO_VALUE], ['Leader', ({ leader }) => (leader === null ? badge('critical', 'no leader') : `broker ${leader}`)],
       ['Records/s', ifPartition(({ rates }) => el('div', { class: 'pair' }, sparkline('cpu', rates, time, 10), formatCount(rates.at(-1)?.[1]))), 'num'],
       ['Offsets', ifPartition(({ start, end }) => `${formatCount(start)} to ${formatCount(end)}`), 'num'],
-      ['Replica lag', ({ replicas }) => el('span', { class: 'badges' }, replicas.map((replica) => badge(levelOf(replica), `${replica.broker}: ${isDead(replica) ? 'dead' : formatCount(replica.lag ?? replica.behind)}`))), 'text'],
+      ['Replica lag', ({ replicas, ...group }) => el('span', { class: 'badges' }, placement(group), replicas.map((replica) => badge(levelOf(replica), `${replica.broker}: ${isDead(replica) ? 'dead' : formatCount(replica.lag ?? replica.behind)}`))), 'text'],
     ],
   });
 }

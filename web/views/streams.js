@@ -69,6 +69,7 @@ function streamView(name) {
         ['Partition', ({ id, start }) => link(linkTo(['topics', 'messages'], { mode: 'offset', match: stream.topics.join('|'), partition: id, offset: start }), id)],
         ['Leader', ({ leader }) => (leader === null ? badge('critical', 'no leader') : `broker ${leader}`)],
         ['Start offset', ({ start }) => formatCount(start), 'num'], ['End offset', ({ end }) => formatCount(end), 'num'], ['On disk', ({ bytes }) => formatBytes(bytes), 'num'],
+        ...(stream.partitions.some((it) => it.remote_bytes) ? [['In object store', (it) => formatBytes(it.remote_bytes), 'num']] : []), ['Replicas', ({ replicas }) => replicas.join(', ')],
       ],
     }))])];
 }

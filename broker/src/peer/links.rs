@@ -26,9 +26,9 @@ use super::connection::{H2Connection, H2Service};
 use super::wire::peer_client::PeerClient;
 use super::wire::{Envelope, Reply};
 
-/// The maximum number of links. This is enough for sixteen brokers with four lanes each. At this limit, a new
+/// The maximum number of links. This is enough for 128 brokers with six lanes each. At this limit, a new
 /// connection replaces the least recently used one, such as a connection to a removed broker.
-const LINKS_MAX: usize = 64;
+const LINKS_MAX: usize = 768;
 
 /// A connection is dropped when two timeouts are this far apart and no response came in between. The timeouts are not
 /// counted, because thousands of groups can time out in the same moment at a broker that is merely slow. Heartbeats

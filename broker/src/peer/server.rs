@@ -54,7 +54,7 @@ use super::{
 
 /// The maximum number of connections at once. Each other broker opens several connections, one for each lane. Its old
 /// connections may still be closing while it connects again.
-const CONNECTIONS_MAX: usize = 128;
+const CONNECTIONS_MAX: usize = 1024;
 
 /// The maximum number of connections that have not finished their TLS handshake.
 const PRE_AUTH_MAX: usize = 128;

@@ -10,12 +10,18 @@ use crate::support::cluster::{Cluster, assert_same};
 use crate::support::load::LoadGenerator;
 use crate::support::{BrokerProcess, TWO_PARTITIONS, read_identity, start_broker, wait_until};
 
-/// Waits until a broker reports exactly these voting members for each Raft group.
+/// Waits until a broker reports exactly these voting members for each Raft group, or three of them for a placed one.
 fn wait_for_voters(cluster: &Cluster, broker_id: u64, voters: &[u64]) {
     wait_until(&format!("the voters are {voters:?}"), || {
         cluster.view(broker_id).is_some_and(|view| {
             let groups = view["groups"].as_array().expect("a list");
-            groups.iter().all(|group| group["voters"] == json!(voters))
+            groups.iter().all(|group| {
+                let actual: Vec<u64> =
+                    serde_json::from_value(group["voters"].clone()).expect("ids");
+                let is_placed = matches!(group["stream"].as_str(), Some("audit" | "series"));
+                let count = if is_placed { voters.len().min(3) } else { voters.len() };
+                actual.len() == count && actual.iter().all(|id| voters.contains(id))
+            })
         })
     });
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_protocol::api::{BrokerView, ClusterView, RaftGroupView};
+use bytesize::ByteSize;
 
 use crate::output::printable;
 
@@ -16,13 +17,28 @@ const LISTED_GROUPS_MAX: usize = 16;
 
 /// Returns the header and the rows of the table of members.
 pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
-    let header = ["BROKER", "ADDRESS", "STATE", "ROLE", "FAULT"].map(str::to_owned).to_vec();
+    let header = ["BROKER", "ADDRESS", "STATE", "ROLE", "RACK", "REPLICAS", "ON DISK", "FAULT"]
+        .map(str::to_owned)
+        .to_vec();
     let row = |broker: &BrokerView| {
         vec![
             broker.id.to_string(),
             printable(broker.address.as_bytes()),
             broker.state.as_str().to_owned(),
-            if broker.voter { "voter" } else { "learner" }.to_owned(),
+            match broker {
+                BrokerView { decommissioning: true, .. } => "decommissioning",
+                BrokerView { voter: true, .. } => "voter",
+                _ => "learner",
+            }
+            .to_owned(),
+            if broker.rack.is_empty() { "-".to_owned() } else { printable(broker.rack.as_bytes()) },
+            view.groups
+                .iter()
+                .skip(1)
+                .filter(|group| group.voters.contains(&broker.id))
+                .count()
+                .to_string(),
+            broker.disk_bytes.map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string()),
             broker.fault.as_deref().map_or_else(|| "-".to_owned(), |f| printable(f.as_bytes())),
         ]
     };
@@ -36,7 +52,9 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     let mut header = ["GROUP", "STREAM", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
     header.extend(view.brokers.iter().map(|broker| format!("LAG OF {}", broker.id)));
     let is_healthy = |group: &RaftGroupView| {
-        group.leader.is_some() && group.replicas.iter().all(|replica| replica.lag < LAG_THRESHOLD)
+        group.leader.is_some()
+            && !group.under_replicated
+            && group.replicas.iter().all(|replica| replica.lag < LAG_THRESHOLD)
     };
     let mut indexes: Vec<usize> = (0..view.groups.len()).collect();
     // The first group is that of the metadata.
@@ -51,6 +69,22 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     }
     rows.extend(by_leader.values().map(|groups| groups_row(view, groups)));
     (header, rows)
+}
+
+/// Returns a line about the partitions that lack a replica, and one for each partition that is being moved.
+pub fn placement_summary(view: &ClusterView) -> Vec<String> {
+    let describe = |group: &RaftGroupView| {
+        let (name, percent) = (&group.group, group.reassignment_percent.unwrap_or_default());
+        let brokers: Vec<_> = group.target_replicas.iter().map(u64::to_string).collect();
+        format!("{name} is being moved to the brokers {}: {percent} %", brokers.join(", "))
+    };
+    let mut moving = view.reassigning();
+    let mut lines = Vec::from_iter(view.describe_under_replicated());
+    lines.extend(moving.by_ref().take(LISTED_GROUPS_MAX).map(describe));
+    if let count @ 1.. = moving.count() {
+        lines.push(format!("{count} more partitions are being moved"));
+    }
+    lines.iter().map(|line| printable(line.as_bytes())).collect()
 }
 
 /// Returns the row of one or more groups that have the same leader.
@@ -208,8 +242,8 @@ mod tests {
             [["partition 0", "default", "1", "7", "40", "leader", "?", "12 (learner)"]]
         );
         let (_, rows) = brokers_table(&three_brokers(None, 7, 12, "dead"));
-        assert_eq!(rows[1], ["2", "b:7000", "dead", "voter", "slow 100"]);
-        assert_eq!(rows[2], ["3", "c:7000", "alive", "learner", "-"]);
+        assert_eq!(rows[1], ["2", "b:7000", "dead", "voter", "-", "0", "-", "slow 100"]);
+        assert_eq!(rows[2], ["3", "c:7000", "alive", "learner", "-", "0", "-", "-"]);
     }
 
     #[test]

@@ -29,7 +29,9 @@ Examples:
 const DEFAULT: &str = "default";
 
 /// The fields of [`SettingsArgs`].
-const SETTINGS: [&str; 7] = [
+const SETTINGS: [&str; 9] = [
+    "replicas",
+    "local_retention_size",
     "retention",
     "retention_size",
     "cleanup",
@@ -93,9 +95,7 @@ struct AddArgs {
     /// The number of partitions; 1 by default
     #[arg(long, value_name = "N")]
     partitions: Option<u32>,
-    /// The minimum number of replicas. Every broker has a replica, so more than the number of brokers are refused
-    #[arg(long, value_name = "N")]
-    replicas: Option<u32>,
+
     /// Partition MQTT messages by this many leading levels of their topic; with 0 they all go to the first partition
     #[arg(long, value_name = "N", default_value_t = 0)]
     mqtt_partition_levels: u8,
@@ -134,6 +134,9 @@ struct DeleteRecordsArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Settings (the value 'default' restores the default)")]
 pub struct SettingsArgs {
+    /// The replication factor; 3 by default, or the number of brokers if that is lower
+    #[arg(long, value_name = "N", value_parser = parse_count)]
+    replicas: Option<Value>,
     /// How long records are kept, as in 1d; 0 for no limit. By default the broker's --retention
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retention: Option<Value>,
@@ -141,6 +144,10 @@ pub struct SettingsArgs {
     /// if the stream has its own --retention
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     retention_size: Option<Value>,
+    /// How much each partition keeps on the local disk if the brokers have an object store; 0 for everything. By default
+    /// the broker's --local-retention-size
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    local_retention_size: Option<Value>,
     /// Which records are removed: delete (those beyond the retention; the default), compact (all but the newest of each
     /// topic and key), or compact,delete
     #[arg(long, value_name = "POLICY", value_parser = parse_cleanup)]
@@ -174,6 +181,12 @@ pub fn parse_size(text: &str) -> Result<Value, String> {
     if text == DEFAULT { Ok(Value::Null) } else { Ok(parse_size_limit(text)?.0.into()) }
 }
 
+fn parse_count(text: &str) -> Result<Value, String> {
+    let count =
+        || text.parse::<u32>().map(Value::from).map_err(|_| "write a number, as in 3".to_owned());
+    if text == DEFAULT { Ok(Value::Null) } else { count() }
+}
+
 fn parse_cleanup(text: &str) -> Result<Value, String> {
     if text == DEFAULT {
         Ok(Value::Null)
@@ -191,6 +204,8 @@ impl SettingsArgs {
 
     fn to_patch(&self) -> Map<String, Value> {
         let fields = [
+            ("replicas", &self.replicas),
+            ("local_retention_bytes", &self.local_retention_size),
             ("retention_ms", &self.retention),
             ("retention_bytes", &self.retention_size),
             ("cleanup", &self.cleanup),
@@ -255,7 +270,7 @@ async fn add(args: &AddArgs) -> anyhow::Result<()> {
         name: name.clone(),
         topics: args.patterns.iter().map(ToString::to_string).collect(),
         partitions: args.partitions,
-        replicas: args.replicas,
+        replicas: None,
         mqtt_partition_levels: args.mqtt_partition_levels,
         settings: args.settings.for_new_stream()?,
     };
@@ -320,7 +335,8 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
     let row = |(name, value): (&str, String)| vec![name.to_owned(), printable(value.as_bytes())];
     let settings: Vec<_> = describe(view).into_iter().map(row).collect();
     let row = |partition: &StreamPartitionView| {
-        let StreamPartitionView { id, leader, start, end, bytes } = *partition;
+        let StreamPartitionView { id, leader, start, end, bytes, remote_bytes, ref replicas } =
+            *partition;
         let leader = leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
         vec![
             id.to_string(),
@@ -328,13 +344,23 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
             start.to_string(),
             end.to_string(),
             ByteSize(bytes).to_string(),
+            if remote_bytes > 0 { ByteSize(remote_bytes).to_string() } else { "-".to_owned() },
+            replicas.iter().map(u64::to_string).collect::<Vec<_>>().join(","),
         ]
     };
     let partitions: Vec<_> = view.partitions.iter().map(row).collect();
     let mut output = Output::new(args);
     output.table(&["SETTING", "VALUE"], &settings, &Value::Null)?;
     output.line("")?;
-    let header = ["PARTITION", "LEADER", "START OFFSET", "END OFFSET", "ON DISK"];
+    let header = [
+        "PARTITION",
+        "LEADER",
+        "START OFFSET",
+        "END OFFSET",
+        "ON DISK",
+        "IN OBJECT STORE",
+        "REPLICAS",
+    ];
     Ok(output.table(&header, &partitions, &Value::Null)?)
 }
 
@@ -354,6 +380,12 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
         let [retention, retention_size] = format_limits(view);
         rows.push(("retention", marked(retention, settings.retention_ms)));
         rows.push(("retention-size", marked(retention_size, settings.retention_bytes)));
+    }
+    if let Some(bytes @ 1..) = effective.local_retention_bytes {
+        rows.push((
+            "local-retention-size",
+            marked(ByteSize(bytes).to_string(), settings.local_retention_bytes),
+        ));
     }
     if effective.cleanup.compacts() {
         let durations = [

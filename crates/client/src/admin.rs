@@ -187,6 +187,33 @@ impl AdminClient {
         Err(ClientError::NoHttpBroker { tried: failures.join(", ") })
     }
 
+    /// Sends a request that changes nothing and has a body to one broker after another, and returns the bytes of the first
+    /// response.
+    #[doc(hidden)]
+    pub async fn query_bytes(&self, path: &str, body: &Value) -> Result<Vec<u8>, ClientError> {
+        let (mut failures, mut rejection) = (Vec::new(), None);
+        for n in self.attempt_order() {
+            let address = &self.addresses[n];
+            let reason =
+                match self.send(address, Method::POST, path, Some(body), MUTATION_TIMEOUT).await {
+                    Ok(response) => match response.bytes().await {
+                        Ok(bytes) => {
+                            self.preferred.store(n, Ordering::Relaxed);
+                            return Ok(bytes.into());
+                        }
+                        Err(error) => root_cause(&error),
+                    },
+                    Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => reason,
+                    Err(RequestError::Rejected(error)) => {
+                        rejection = rejection.or(Some(error));
+                        continue;
+                    }
+                };
+            failures.push(format!("http://{address}{path} ({reason})"));
+        }
+        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker { tried: failures.join(", ") }))
+    }
+
     /// Returns the streams of which the client may read or write a topic.
     ///
     /// # Errors

@@ -5,6 +5,7 @@
 use aklight_auth::AuthError;
 use aklight_common::BrokerId;
 use aklight_protocol::api::ClusterView;
+use aklight_store::backup::BackupRequest;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -26,6 +27,15 @@ pub(crate) struct AddBrokerRequest {
 #[serde(deny_unknown_fields)]
 pub(crate) struct RemoveBrokerRequest {
     id: u64,
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DecommissionRequest {
+    id: u64,
+    /// Whether the broker is to stay after all.
+    #[serde(default)]
+    cancel: bool,
 }
 
 #[derive(Debug, Deserialize, ToSchema)]
@@ -92,6 +102,19 @@ pub(super) async fn remove(
     apply_change(store, ClusterChange::RemoveBroker(BrokerId(id))).await
 }
 
+/// Starts to move all replicas away from a broker, which is then removed. `GET /cluster` shows the progress.
+#[utoipa::path(post, path = "/cluster/decommission", request_body = DecommissionRequest,
+    responses((status = 200, description = "Started, or cancelled", body = DoneResponse),
+        (status = 409, description = "The state of the cluster does not allow this")))]
+pub(super) async fn decommission(
+    AuthenticatedStore(store): AuthenticatedStore,
+    JsonBody(DecommissionRequest { id, cancel }): JsonBody<DecommissionRequest>,
+) -> Result<Response, Problem> {
+    let change =
+        if cancel { ClusterChange::CancelDecommission } else { ClusterChange::DecommissionBroker };
+    apply_change(store, change(BrokerId(id))).await
+}
+
 /// Replaces a dead broker with a new one.
 #[utoipa::path(post, path = "/cluster/replace", request_body = ReplaceBrokerRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
@@ -124,4 +147,14 @@ pub(super) async fn fault(
     JsonBody(FaultRequest { broker, fault, ms }): JsonBody<FaultRequest>,
 ) -> Result<Response, Problem> {
     apply_change(store, ClusterChange::InjectFault { broker: BrokerId(broker), fault, ms }).await
+}
+
+/// Returns a part of a backup. Only `aklight backup --cluster` of the same release can use it.
+#[utoipa::path(post, path = "/cluster/backup", request_body = Object,
+    responses((status = 200, description = "The part", content_type = "application/octet-stream")))]
+pub(super) async fn backup(
+    AuthenticatedStore(store): AuthenticatedStore,
+    JsonBody(request): JsonBody<BackupRequest>,
+) -> Result<Response, Problem> {
+    Ok(store.read_backup(request).await?.into_response())
 }

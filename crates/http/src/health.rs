@@ -59,7 +59,7 @@ enum ReadinessCheck {
 /// A broker that has never had a consumer is ready without one, unless it was started with `--expect-consumer`.
 #[utoipa::path(get, path = "/readyz", params(ReadyQuery),
     responses((status = 200, body = String,
-            description = "`ready`. A second line warns if the broker was started with `--insecure`"),
+            description = "`ready`. Further lines warn of under-replicated partitions, and of `--insecure`"),
         (status = 400, description = "`exclude` names an unknown check"),
         (status = 503, body = String,
             description = "The failed checks, one per line. Details are omitted when authentication is required")))]
@@ -88,6 +88,12 @@ pub(super) async fn readyz(
         true => (StatusCode::OK, "ready".to_owned()),
         false => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n")),
     };
+    // This does not fail the check, because all brokers would then be taken out of service at once.
+    if let Some(count @ 1..) =
+        state.store_cell.get().map(|store| store.under_replicated_partitions())
+    {
+        text += &format!("\nwarning: under-replicated partitions: {count}");
+    }
     if state.config.is_insecure {
         text += "\ninsecure: this broker was started with --insecure, so every client may read and change everything";
     }

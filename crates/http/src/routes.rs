@@ -238,6 +238,8 @@ fn broker_routes() -> Vec<Route> {
         get!("/cluster", Authenticated, cluster::status),
         post!("/cluster/add", admin, cluster::add).with_class(ClusterChanges),
         post!("/cluster/remove", admin, cluster::remove).with_class(ClusterChanges),
+        post!("/cluster/decommission", admin, cluster::decommission).with_class(ClusterChanges),
+        post!("/cluster/backup", admin, cluster::backup).with_class(ClusterChanges),
         post!("/cluster/replace", admin, cluster::replace).with_class(ClusterChanges),
         post!("/cluster/transfer-leader", admin, cluster::transfer_leader)
             .with_class(ClusterChanges),

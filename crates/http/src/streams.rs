@@ -20,10 +20,12 @@ use crate::problem::Problem;
 
 /// The fields of [`StreamSettings`] that a request may set. The type itself ignores unknown fields, so that clients
 /// can read the responses of later releases.
-const SETTING_NAMES: [&str; 7] = [
+const SETTING_NAMES: [&str; 9] = [
     "cleanup",
+    "replicas",
     "retention_ms",
     "retention_bytes",
+    "local_retention_bytes",
     "segment_bytes",
     "tombstone_retention_ms",
     "compaction_lag_ms_min",

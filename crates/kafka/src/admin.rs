@@ -74,8 +74,8 @@ async fn own_stream(client: &KafkaClient, name: &str) -> Result<(String, TopicLa
     }
 }
 
-/// Checks the brokers that a client has chosen for each of `count` partitions. Every broker gets a replica, so any
-/// choice of existing brokers is fulfilled.
+/// Checks the brokers that a client has chosen for each of `count` partitions. Replicas are placed and moved
+/// automatically, so the only choice that is certain to be honored is that of all brokers.
 fn check_assignments<'a>(
     client: &KafkaClient,
     assignments: impl ExactSizeIterator<Item = List<'a, i32>>,
@@ -91,6 +91,11 @@ fn check_assignments<'a>(
         if distinct == 0 || distinct != brokers.len() {
             return invalid(format!("the replicas must be distinct brokers out of {running:?}"));
         }
+        if distinct != client.handle.broker_count() as usize {
+            return invalid(
+                "AKLight places replicas by itself: give a replication factor instead".to_owned(),
+            );
+        }
     }
     Ok(())
 }
@@ -98,7 +103,7 @@ fn check_assignments<'a>(
 /// Translates the definition of a topic into that of its stream.
 fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStream, KafkaError> {
     let CreatableTopic { mut partitions, replicas, assignments, configs: changes, .. } = topic;
-    let (replicas, brokers) = (i32::from(replicas), client.handle.replica_count().cast_signed());
+    let (mut replicas, brokers) = (i32::from(replicas), client.handle.broker_count().cast_signed());
     if assignments.len() > 0 {
         if (partitions, replicas) != (DEFAULT_COUNT, DEFAULT_COUNT) {
             let text =
@@ -109,6 +114,7 @@ fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStre
         let indexes: BTreeSet<_> = assignments.clone().map(|it| it.0).collect();
         let valid = indexes.range(0..partitions).count();
         check_assignments(client, assignments.map(|it| it.1), valid)?;
+        replicas = brokers;
     }
     if replicas != DEFAULT_COUNT && !(1..=brokers).contains(&replicas) {
         let text = format!(
@@ -116,7 +122,8 @@ fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStre
         );
         return Err(KafkaError::new(INVALID_REPLICATION_FACTOR, text));
     }
-    let mut settings = StreamSettings::default();
+    let mut settings =
+        StreamSettings { replicas: u32::try_from(replicas).ok(), ..StreamSettings::default() };
     configs::apply(client, &mut settings, changes)?;
     let partitions = match partitions {
         DEFAULT_COUNT => topics::default_partitions(client),
@@ -238,6 +245,10 @@ async fn add_partitions(
     if topic.assignments.len() > 0 {
         let added = (total as usize).saturating_sub(layout.partitions.len());
         check_assignments(client, topic.assignments, added)?;
+        if client.handle.stream(&stream).await?.replicas != client.handle.broker_count() {
+            let text = "the new partitions must have the topic's replication factor";
+            return Err(KafkaError::new(INVALID_REPLICA_ASSIGNMENT, text));
+        }
     }
     Ok(Box::pin(client.handle.add_partitions(&stream, total, validate_only)).await?)
 }

@@ -51,9 +51,16 @@ struct ResourceConfigs {
     is_read_only: bool,
 }
 
-/// Returns the number of brokers that store a record before it is acknowledged.
-fn majority(client: &KafkaClient) -> i64 {
-    i64::from(client.handle.replica_count() / 2 + 1)
+/// The facts that decide which settings a topic can have.
+#[derive(Clone, Copy)]
+struct TopicLimits {
+    /// The number of brokers that store a record before it is acknowledged.
+    majority: i64,
+    has_object_store: bool,
+}
+
+fn majority(replicas: u32) -> i64 {
+    i64::from(replicas / 2 + 1)
 }
 
 /// Applies the changes of a request to the settings of a stream.
@@ -62,9 +69,13 @@ pub(super) fn apply(
     settings: &mut StreamSettings,
     changes: List<'_, ConfigChange<'_>>,
 ) -> Result<(), KafkaError> {
-    let majority = majority(client);
+    let replicas = settings.replicas.unwrap_or_else(|| client.handle.default_replication_factor());
+    let limits = TopicLimits {
+        majority: majority(replicas),
+        has_object_store: client.handle.has_object_store(),
+    };
     for change in changes {
-        apply_change(settings, change, majority).map_err(|reason| {
+        apply_change(settings, change, limits).map_err(|reason| {
             KafkaError::new(INVALID_CONFIG, format!("{:.100}: {reason}", change.name))
         })?;
     }
@@ -78,12 +89,12 @@ pub(super) fn apply(
 fn apply_change(
     settings: &mut StreamSettings,
     ConfigChange { name, operation, value }: ConfigChange<'_>,
-    majority: i64,
+    limits: TopicLimits,
 ) -> Result<(), String> {
     let listed = value.unwrap_or_default();
     let policies = match operation {
-        ConfigOperation::Set => return set(settings, name, value.map(str::trim), majority),
-        ConfigOperation::Delete => return set(settings, name, None, majority),
+        ConfigOperation::Set => return set(settings, name, value.map(str::trim), limits),
+        ConfigOperation::Delete => return set(settings, name, None, limits),
         _ if name != "cleanup.policy" => return Err("this setting is not a list".to_owned()),
         ConfigOperation::Append => format!("{},{listed}", settings.cleanup.as_str()),
         ConfigOperation::Subtract => {
@@ -91,7 +102,7 @@ fn apply_change(
             settings.cleanup.as_str().split(',').filter(is_kept).collect::<Vec<_>>().join(",")
         }
     };
-    set(settings, name, Some(policies.as_str()), majority)
+    set(settings, name, Some(policies.as_str()), limits)
 }
 
 /// Sets one setting. `None` restores its default.
@@ -99,7 +110,7 @@ fn set(
     settings: &mut StreamSettings,
     name: &str,
     value: Option<&str>,
-    majority: i64,
+    limits: TopicLimits,
 ) -> Result<(), String> {
     let at_least = |min: i64| value.map(|it| parse_integer(it, min..=i64::MAX)).transpose();
     let number = |min: i64| at_least(min).map(|number| number.map(i64::cast_unsigned));
@@ -112,12 +123,16 @@ fn set(
         }
         "retention.ms" => settings.retention_ms = at_least(UNLIMITED)?.map(to_limit),
         "retention.bytes" => settings.retention_bytes = at_least(UNLIMITED)?.map(to_limit),
+        // -2 stands for the value of `retention.bytes`, so it keeps all records on the local disk too.
+        "local.retention.bytes" if limits.has_object_store => {
+            settings.local_retention_bytes = at_least(-2)?.map(|it| to_limit(it.max(UNLIMITED)));
+        }
         "segment.bytes" => settings.segment_bytes = number(1)?.map(|it| it.max(SEGMENT_BYTES_MIN)),
         "delete.retention.ms" => settings.tombstone_retention_ms = number(0)?,
         "min.compaction.lag.ms" => settings.compaction_lag_ms_min = number(0)?,
         "max.compaction.lag.ms" => settings.compaction_lag_ms_max = number(1)?,
         _ => {
-            let normalized = normalize(name, value.unwrap_or_default(), majority)
+            let normalized = normalize(name, value.unwrap_or_default(), limits)
                 .ok_or("AKLight does not have this setting: check its spelling, or omit it")?;
             match value {
                 Some(_) => settings.kafka_configs.insert(name.to_owned(), normalized?),
@@ -130,7 +145,7 @@ fn set(
 
 /// Checks the value of a setting that is kept in `kafka_configs`, and returns it in its canonical spelling. Returns
 /// `None` if the name is unknown.
-fn normalize(name: &str, value: &str, majority: i64) -> Option<Result<String, String>> {
+fn normalize(name: &str, value: &str, limits: TopicLimits) -> Option<Result<String, String>> {
     let integer = |range: RangeInclusive<i64>| parse_integer(value, range).map(|it| it.to_string());
     let one_of = |allowed: &[&str]| {
         let found = allowed.iter().find(|it| it.eq_ignore_ascii_case(value));
@@ -144,9 +159,10 @@ fn normalize(name: &str, value: &str, majority: i64) -> Option<Result<String, St
         "message.timestamp.type" => one_of(&["CreateTime", "LogAppendTime"]),
         "segment.ms" => integer(1..=i64::MAX),
         // Guarantees that AKLight gives for some values only.
-        "min.insync.replicas" => {
-            because(integer(1..=majority), "a majority of the brokers acknowledges each record")
-        }
+        "min.insync.replicas" => because(
+            integer(1..=limits.majority),
+            "a majority of the replicas acknowledges each record",
+        ),
         "max.message.bytes" => {
             because(integer(MESSAGE_BYTES_RANGE), "all topics have the same limit")
         }
@@ -161,9 +177,13 @@ fn normalize(name: &str, value: &str, majority: i64) -> Option<Result<String, St
         | "message.timestamp.difference.max.ms" => {
             because(integer(i64::MAX..=i64::MAX), "AKLight accepts every timestamp")
         }
-        "remote.storage.enable" => because(one_of(&["false"]), "AKLight has no tiered storage"),
-        "local.retention.ms" | "local.retention.bytes" => {
-            because(one_of(&["-2"]), "AKLight has no tiered storage")
+        "remote.storage.enable" if limits.has_object_store => one_of(&["true", "false"]),
+        "remote.storage.enable" => {
+            because(one_of(&["false"]), "the brokers have no --object-store")
+        }
+        "local.retention.bytes" => because(one_of(&["-2"]), "the brokers have no --object-store"),
+        "local.retention.ms" => {
+            because(one_of(&["-2"]), "only local.retention.bytes limits the local records")
         }
         // Settings that tune Kafka's storage.
         "compression.type" => {
@@ -228,10 +248,16 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
         ("compression.type", default("uncompressed")),
         ("max.message.bytes", default(&LINE_BYTES_MAX.to_string())),
         ("message.timestamp.type", default(timestamps)),
-        ("min.insync.replicas", default(&majority(client).to_string())),
+        ("min.insync.replicas", default(&majority(stream.replicas).to_string())),
         ("unclean.leader.election.enable", default("false")),
     ];
     let mut entries = BTreeMap::from(entries.map(|(name, entry)| (name.to_owned(), entry)));
+    if client.handle.has_object_store() {
+        let is_tiered = effective.local_retention_bytes != Some(0);
+        entries.insert("remote.storage.enable".to_owned(), default(&is_tiered.to_string()));
+        let local_bytes = limit(given.local_retention_bytes, effective.local_retention_bytes);
+        entries.insert("local.retention.bytes".to_owned(), local_bytes);
+    }
     entries.extend(given.kafka_configs.into_iter().map(|(name, value)| (name, (value, true))));
     entries
 }
@@ -243,7 +269,7 @@ fn broker_configs(client: &KafkaClient) -> BTreeMap<String, (String, bool)> {
         .map(|(name, in_topic)| (name, defaults.remove(in_topic).unwrap_or_default().0));
     let others = [
         ("auto.create.topics.enable", "true".to_owned()),
-        ("default.replication.factor", client.handle.replica_count().to_string()),
+        ("default.replication.factor", client.handle.default_replication_factor().to_string()),
         ("delete.topic.enable", "true".to_owned()),
         ("num.partitions", topics::default_partitions(client).to_string()),
     ];

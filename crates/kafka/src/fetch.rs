@@ -59,8 +59,11 @@ struct FetchAttempt<'a> {
 
 /// Returns this broker's replica of a partition. It opens and closes replicas a moment after a change of the streams.
 fn local_replica(handle: &StoreHandle, id: PartitionId) -> Result<PartitionView, KafkaError> {
-    let text = "the partition is being created or deleted";
-    handle.partition(id).ok_or_else(|| KafkaError::new(NOT_LEADER_OR_FOLLOWER, text))
+    let text = "the partition is on other brokers, or is being created or deleted";
+    handle
+        .partition(id)
+        .filter(|it| it.is_local)
+        .ok_or_else(|| KafkaError::new(NOT_LEADER_OR_FOLLOWER, text))
 }
 
 /// Appends a batch without records, which moves a client's position beyond `offset`.
@@ -253,6 +256,21 @@ impl FetchScanState {
     }
 }
 
+/// Replaces the partitions that are on other brokers by the error that sends a client to their leaders.
+fn on_this_broker(
+    client: &KafkaClient,
+    found: Vec<Result<TopicPartition, ErrorCode>>,
+) -> Vec<Result<TopicPartition, ErrorCode>> {
+    found
+        .into_iter()
+        .map(|it| {
+            it.and_then(|it| {
+                if client.handle.is_remote(it.id) { Err(NOT_LEADER_OR_FOLLOWER) } else { Ok(it) }
+            })
+        })
+        .collect()
+}
+
 /// Returns the distinct partitions among the results of [`readable_partitions`].
 fn partition_ids(found: &[Result<TopicPartition, ErrorCode>]) -> Vec<PartitionId> {
     let mut ids: Vec<_> = found.iter().flatten().map(|it| it.id).collect();
@@ -266,15 +284,17 @@ pub(super) async fn list_offsets(
     topics: TopicList<'_, ListOffsetsPartition>,
     out: &mut Encoder,
 ) {
-    let found = readable_partitions(client, topics.clone(), |it| it.index).await;
+    let found =
+        on_this_broker(client, readable_partitions(client, topics.clone(), |it| it.index).await);
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
-    client.handle.read_barrier(ReadScope::Partitions(&partition_ids(&found))).await;
+    let caught_up = client.handle.read_barrier(ReadScope::Partitions(&partition_ids(&found))).await;
     let mut found = found.into_iter();
     out.throttle(2).count(topics.len());
     for (name, requested) in topics {
         out.string(name).count(requested.len());
         for (ListOffsetsPartition { index, time_ms }, found) in requested.zip(&mut found) {
             let result = match found {
+                Ok(_) if caught_up.is_err() => Err(NOT_LEADER_OR_FOLLOWER),
                 // A negative time stands for the start or the end. No record has any other time.
                 Ok(found) if found.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
                 Ok(found) => offset_for_timestamp(client, &found.pattern, found.id, time_ms)
@@ -296,7 +316,8 @@ pub(super) async fn offset_for_leader_epoch(
     topics: TopicList<'_, i32>,
     out: &mut Encoder,
 ) {
-    let found = readable_partitions(client, topics.clone(), |index| index).await;
+    let found =
+        on_this_broker(client, readable_partitions(client, topics.clone(), |index| index).await);
     let ids = partition_ids(&found);
     let caught_up = client.handle.strict_read_barrier(ReadScope::Partitions(&ids)).await;
     let caught_up = caught_up.map_err(|error| KafkaError::from(error).code);

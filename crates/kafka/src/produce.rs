@@ -302,6 +302,12 @@ impl BatchAppender<'_> {
         });
         self.remaining = remaining.saturating_sub(cost.max(batch.decompress_cost));
         checked.and_then(|()| if cost <= remaining { Ok(()) } else { Err(too_large()) })?;
+        if self.client.handle.is_remote(partition) {
+            return Err(KafkaError::new(
+                error::NOT_LEADER_OR_FOLLOWER,
+                "the partition is on other brokers",
+            ));
+        }
         let mut sequence = batch
             .producer
             .map(|producer| self.producer_sequence(producer, topic, partition))

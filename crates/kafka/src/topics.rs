@@ -261,7 +261,8 @@ pub(super) async fn metadata(
     out.since(2).string(&client.server.shared.store.cluster_name());
     out.since(1).i32(client.coordinator().map_or(own_id, |node| node.id));
     out.count(topics.len());
-    let mut leaders = BTreeMap::new();
+    let (mut leaders, is_alive) =
+        (BTreeMap::new(), |id: &i32| nodes.iter().any(|node| node.id == *id));
     for (name, topic) in topics {
         let ids = match &topic {
             Ok(pattern) if !out.is_full() => client.handle.topic_layout(pattern).partitions,
@@ -269,18 +270,24 @@ pub(super) async fn metadata(
         };
         out.i16(topic.err().unwrap_or(NONE)).string(&name).since(1).i8(0).count(ids.len());
         for (index, id) in (0..).zip(ids) {
-            // This broker names itself as the leader if the real one is unknown or unreachable. That works because
-            // every broker accepts requests for every partition.
-            let leader = *leaders.entry(id).or_insert_with(|| {
+            let (leader, replicas) = &*leaders.entry(id).or_insert_with(|| {
+                let replicas: Vec<_> = match client.handle.replicas_of(id) {
+                    Some(brokers) => brokers.into_iter().map(node_id).collect(),
+                    None => nodes.iter().map(|node| node.id).collect(),
+                };
+                // Any replica is named if the leader is unknown or unreachable, because each accepts all requests.
                 let leader = client.handle.partition(id).and_then(|it| it.leader).map(node_id);
-                leader.filter(|id| nodes.iter().any(|node| node.id == *id)).unwrap_or(own_id)
+                let mut candidates =
+                    leader.into_iter().chain([own_id]).chain(replicas.iter().copied());
+                (candidates.find(|id| replicas.contains(id) && is_alive(id)), replicas)
             });
-            out.i16(NONE).i32(index).i32(leader).since(7).i32(-1);
-            for _replicas_and_isr in 0..2 {
-                out.count(nodes.len());
-                nodes.iter().for_each(|node| _ = out.i32(node.id));
+            out.i16(if leader.is_some() { NONE } else { LEADER_NOT_AVAILABLE });
+            out.i32(index).i32(leader.unwrap_or(-1)).since(7).i32(-1);
+            let (in_sync, offline): (Vec<_>, Vec<_>) = replicas.iter().copied().partition(is_alive);
+            for (since, ids) in [(0, replicas), (0, &in_sync), (5, &offline)] {
+                out.since(since).count(ids.len());
+                ids.iter().for_each(|id| _ = out.since(since).i32(*id));
             }
-            out.since(5).count(0);
         }
         out.since(8).i32(OPERATIONS_OMITTED);
         consume_budget().await;

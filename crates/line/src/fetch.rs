@@ -79,13 +79,15 @@ pub(crate) async fn fetch(
 ) -> Result<(), CommandError> {
     let mut filter = store.filter(&request.pattern)?;
     // The client may know the partition from a broker that has learned of a new stream earlier than this one.
-    let mut is_caught_up = request.partition.is_some_and(|id| store.partition(id).is_none());
+    // Of a partition on another broker, not even the start offset is known without a barrier.
+    let mut is_caught_up = request.partition.is_some_and(|id| store.partition(id).is_none())
+        || !store.is_local(request.scope());
     if is_caught_up {
-        store.read_barrier(request.scope()).await;
+        store.read_barrier(request.scope()).await?;
     }
     // This receiver notices every commit from here on, so no commit is missed between a scan and the wait after it.
     let mut commits = store.commits();
-    let start = store.start_positions(&request.pattern, request.partition, request.offset)?;
+    let start = store.start_positions(&request.pattern, request.partition, request.offset).await?;
     let mut next: PartitionOffsets = start.into_iter().collect();
     let wait = Duration::from_millis(request.wait_ms.min(FETCH_WAIT_MS_MAX));
     let mut deadline = std::pin::pin!(tokio::time::sleep(wait));
@@ -110,7 +112,7 @@ pub(crate) async fn fetch(
                     if sent < max && !is_caught_up {
                         // The scan reached the end of this broker's replica, but other brokers may have more
                         // records. So wait until the replica is up to date, and scan again.
-                        store.read_barrier(request.scope()).await;
+                        store.read_barrier(request.scope()).await?;
                         is_caught_up = true;
                         request.update_partitions(store, &mut next);
                         continue 'pass;
@@ -133,6 +135,7 @@ pub(crate) async fn fetch(
         }
         // There are no records yet, so this FETCH must wait. The replies to earlier commands are sent first.
         out.flush().await?;
+        store.poll_remote(&next);
         tokio::select! {
             Ok(()) = commits.changed() => {}
             () = &mut deadline => break,
@@ -227,21 +230,21 @@ pub(crate) async fn last(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await;
+    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await?;
     let mut count = 0;
     let shows_headers = out.shows_headers();
     let attributes_of = |record: &Record<'_>| match shows_headers {
         true => record.attributes.to_buf(),
         false => RecordAttributes::NONE.to_buf(),
     };
-    let mut topics = store.latest_yielding(pattern).await?.into_iter().peekable();
+    let mut topics = store.latest(std::slice::from_ref(pattern)).await?.into_iter().peekable();
     while topics.peek().is_some() {
         // The response has the order of the names, but reading in that order would decode a batch for each record.
         let mut window: Vec<_> = topics.by_ref().take(LAST_WINDOW_TOPICS).collect();
         window.sort_unstable_by_key(|latest| (latest.partition, latest.offset));
         let mut small = HashMap::new();
         for step in window.chunks(LAST_STEP_TOPICS) {
-            store.read_latest(step, &mut |partition, offset, record| {
+            let reading = store.read_latest(step, |partition, offset, record| {
                 if record.key.len() + record.payload.len() + record.attributes.size()
                     <= LAST_SMALL_BYTES
                 {
@@ -249,7 +252,8 @@ pub(crate) async fn last(
                         (record.key.to_vec(), record.payload.to_vec(), attributes_of(record));
                     small.insert((partition, offset), parts);
                 }
-            })?;
+            });
+            reading.await?;
             tokio::task::yield_now().await;
         }
         window.sort_unstable_by(|one, other| one.topic.cmp(&other.topic));
@@ -264,13 +268,15 @@ pub(crate) async fn last(
                 out.push(&message(latest.partition, latest.offset, &record));
                 count += 1;
             } else {
-                count += store.read_latest(&[latest], &mut |partition, offset, record| {
+                let latest = [latest];
+                let reading = store.read_latest(&latest, |partition, offset, record| {
                     out.push(&message(
                         partition,
                         offset,
                         &Record { attributes: attributes_of(record).get(), ..*record },
                     ));
-                })?;
+                });
+                count += reading.await?;
                 tokio::task::yield_now().await;
             }
             out.flush_when_large().await?;
@@ -289,7 +295,7 @@ pub(crate) async fn topics(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await;
+    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await?;
     let counts = store.topics(pattern).await?;
     let count = counts.len() as u64;
     for (name, records) in counts {

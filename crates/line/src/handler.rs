@@ -467,10 +467,13 @@ impl CommandHandler {
         }
         let patterns = std::slice::from_ref(pattern);
         self.store.authorize_read(patterns)?;
-        if self.consumer.is_none() && self.has_new_partitions(patterns) {
+        let is_known = self.consumer.as_ref().is_some_and(|it| {
+            it.positions().is_some() || self.store.is_local(ReadScope::Patterns(patterns))
+        });
+        if !is_known && self.has_new_partitions(patterns) {
             // A new subscription starts at the end of the log. This broker's replica may lag, so wait
             // until it is up to date.
-            self.store.read_barrier(ReadScope::Patterns(patterns)).await;
+            self.store.read_barrier(ReadScope::Patterns(patterns)).await?;
         }
         let committed = self.consumer.as_ref().and_then(RegisteredConsumer::positions);
         let start = committed.unwrap_or_else(|| self.store.ends(patterns));

@@ -155,7 +155,7 @@ pub(crate) async fn handle(
         }
         _ => {
             let days = read(store, |reader, rows| {
-                reader.days().into_iter().for_each(|day| rows.push("", day * DAY_MS, b""));
+                reader.days()?.into_iter().for_each(|day| rows.push("", day * DAY_MS, b""));
                 Ok(())
             });
             days.await?

@@ -17,7 +17,7 @@ use aklight_auth::ConnectionGuard;
 use aklight_common::{PartitionId, PartitionOffsets};
 use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter};
 use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX};
-use aklight_store::{APPEND_TIMEOUT, StoreError, StoreHandle, run_blocking};
+use aklight_store::{APPEND_TIMEOUT, StoreError, StoreHandle};
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use tokio::task::{consume_budget, unconstrained, yield_now};
@@ -256,12 +256,11 @@ impl MqttConnection {
         self.update_groups().await?;
         let Self { handle, session, encoder, output, sender, .. } = self;
         if sender.can_deliver(session, encoder, &output.bytes) {
-            let count = if sender.may_search() {
-                let _permit = self.server.searches.acquire(handle.principal().name()).await;
-                run_blocking(|| sender.deliver(handle, session, encoder, &mut output.bytes))?
-            } else {
-                sender.deliver(handle, session, encoder, &mut output.bytes)?
+            let _permit = match sender.may_search() {
+                true => Some(self.server.searches.acquire(handle.principal().name()).await),
+                false => None,
             };
+            let count = sender.deliver(handle, session, encoder, &mut output.bytes).await?;
             self.server.shared.store.stats().records_pushed.inc_by(count);
             self.collect_finished();
         }

@@ -156,19 +156,21 @@ impl MessageSender {
 
     /// Appends PUBLISH packets to `out` until it is full or the client's limit of messages in flight is reached. Reads
     /// from the log first if necessary. Returns the number of messages.
-    pub(super) fn deliver(
+    pub(super) async fn deliver(
         &mut self,
         handle: &StoreHandle,
         session: &mut Session,
         encoder: &mut PacketEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, StoreError> {
-        if self.loaded.is_empty() {
-            self.list(handle, session);
+        if self.loaded.is_empty()
+            && (self.is_catching_up() || self.listing.is_some() || !self.assigned.is_empty())
+        {
+            Box::pin(self.list(handle, session)).await?;
             let mut listed = std::mem::take(&mut self.listed);
-            self.load(handle, session, &mut listed)?;
+            Box::pin(self.load(handle, session, &mut listed)).await?;
             let mut assigned = std::mem::take(&mut self.assigned);
-            self.load(handle, session, &mut assigned)?;
+            Box::pin(self.load(handle, session, &mut assigned)).await?;
             (self.listed, self.assigned) = (listed, assigned);
         }
         let is_catching_up = self.is_catching_up()
@@ -196,9 +198,13 @@ impl MessageSender {
 
     /// Once `listed` is empty, fills it with the retained or newest records of the next subscription in
     /// `pending_retained`.
-    fn list(&mut self, handle: &StoreHandle, session: &mut Session) {
+    async fn list(
+        &mut self,
+        handle: &StoreHandle,
+        session: &mut Session,
+    ) -> Result<(), StoreError> {
         if !self.listed.is_empty() {
-            return;
+            return Ok(());
         }
         if let Some(done) = self.listing.take() {
             self.pending_retained.extend(self.unlisted.map(|_| done.clone()));
@@ -209,23 +215,27 @@ impl MessageSender {
             self.listed = VecDeque::new();
         }
         // Each call handles only one filter, because a search may visit every topic.
-        let Some(filter) = self.pending_retained.pop_first() else { return };
+        let Some(filter) = self.pending_retained.pop_first() else { return Ok(()) };
         let subscription = session.subscriptions.get(&filter);
         let pending_retained = subscription.and_then(|it| it.pending_retained.as_ref());
         let (Some(pending_retained), Some(subscription), Ok((kind, pattern))) =
             (pending_retained, subscription, parse_filter(&filter))
         else {
-            return;
+            return Ok(());
         };
         self.listing = Some(filter);
         let ends = &pending_retained.ends;
         let (mut positions, source) = if kind == FilterKind::Last {
-            let latest = handle.latest(&[pattern]).unwrap_or_default().into_iter();
-            let earlier = latest.filter(|latest| latest.offset < ends.get(latest.partition));
+            let latest = match handle.latest(&[pattern]).await {
+                Err(StoreError::Denied(_)) => Default::default(),
+                latest => latest?,
+            };
+            let earlier =
+                latest.into_iter().filter(|latest| latest.offset < ends.get(latest.partition));
             let positions = earlier.map(|latest| (latest.partition, latest.offset, latest.offset));
             (positions.collect(), DeliverySource::Last)
         } else {
-            (handle.retained(&pattern, ends), DeliverySource::Plain)
+            (handle.retained(&pattern, ends).await?, DeliverySource::Plain)
         };
         // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
         // would let it overtake older records of its topic. The backlog has no records before the log start offset.
@@ -247,10 +257,11 @@ impl MessageSender {
             (SendReason::Retained(first), Delivery { retain: RetainMode::Always, ..delivery })
         };
         self.listed = positions.into_iter().map(delivery).collect();
+        Ok(())
     }
 
     /// Reads the first records of a list into `loaded`. A record that no longer exists counts as delivered.
-    fn load(
+    async fn load(
         &mut self,
         handle: &StoreHandle,
         session: &mut Session,
@@ -261,13 +272,14 @@ impl MessageSender {
         let Some(first) = positions.first() else { return Ok(()) };
         // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
         let (mut found, mut bytes) = (HashMap::new(), 0);
-        handle.read_at(&positions, &mut |partition, offset, record| {
+        let reading = handle.read_at(&positions, |partition, offset, record| {
             let fits = bytes < READ_AHEAD_BYTES || (partition, offset) == *first;
             let read = fits
                 .then(|| LoadedRecord::new(Delivery::new((0, 0), DeliverySource::Plain), record));
             found.insert((partition, offset), read);
             bytes += LoadedRecord::bytes(record);
-        })?;
+        });
+        reading.await?;
         for position in &positions {
             let read = found.get_mut(position).map(Option::take);
             let Some((reason, delivery)) = list.pop_front_if(|_| !matches!(read, Some(None)))

@@ -2,9 +2,17 @@
 //! Clients with such requests therefore wait for each other. The other clients do not wait, because the
 //! runtime's other threads serve them.
 
+mod coroutine;
+
+use std::io;
+
+use futures_util::FutureExt;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
-use tokio::task::block_in_place;
+use tokio::task::{block_in_place, spawn_blocking};
+use tokio_util::sync::CancellationToken;
+
+use crate::StoreError;
 
 /// Runs expensive work, one task at a time.
 pub struct BlockingExecutor(Semaphore);
@@ -30,5 +38,33 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
         // A simulation has only one thread, so the work runs on that thread.
         RuntimeFlavor::CurrentThread => work(),
         _ => block_in_place(work),
+    }
+}
+
+/// Runs blocking work on another thread, where it may call [`block_on`]. Its token is cancelled if the returned future is
+/// dropped.
+pub(crate) async fn run_cancellable<T: Send + 'static>(
+    work: impl FnOnce(CancellationToken) -> T + Send + 'static,
+) -> Result<T, StoreError> {
+    let cancelled = CancellationToken::new();
+    let _cancel_on_drop = cancelled.clone().drop_guard();
+    let result = match Handle::current().runtime_flavor() {
+        RuntimeFlavor::CurrentThread => coroutine::run(move || work(cancelled)).await,
+        _ => spawn_blocking(move || work(cancelled)).await.map_err(io::Error::other),
+    };
+    result.map_err(|error| StoreError::Internal(format!("the request has failed: {error}")))
+}
+
+/// Waits for a future in synchronous code. It costs nothing if the future is ready at once, as it is when it reads only
+/// local replicas. On a runtime with one thread, only the work of `run_cancellable` can wait.
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    let mut future = std::pin::pin!(future);
+    if let Some(output) = future.as_mut().now_or_never() {
+        return output;
+    }
+    let runtime = Handle::current();
+    match runtime.runtime_flavor() {
+        RuntimeFlavor::CurrentThread => coroutine::wait(future),
+        _ => block_in_place(|| runtime.block_on(future)),
     }
 }

@@ -40,4 +40,51 @@ pub struct StoreConfig {
     pub inflight_bytes_max: usize,
     /// The retention and the limits of the series stores.
     pub series: SeriesConfig,
+    /// Where replicas are placed, and how fast they are moved.
+    pub placement: PlacementConfig,
+    /// What stays on the local disk if the broker has an object store.
+    pub tiering: TieringConfig,
+}
+
+/// The settings of tiered storage.
+#[derive(Debug, Clone, Copy)]
+pub struct TieringConfig {
+    /// How many bytes of records each partition keeps on the local disk, unless its stream has a limit of its own.
+    pub local_bytes: u64,
+    /// How long series blocks stay on the local disk after the end of their day.
+    pub local_series_retention: Duration,
+    /// The memory for parts of objects that were read, in bytes.
+    pub cache_bytes: u64,
+}
+
+impl Default for TieringConfig {
+    fn default() -> Self {
+        Self {
+            local_bytes: 1 << 30,
+            local_series_retention: Duration::from_hours(30 * 24),
+            cache_bytes: 128 << 20,
+        }
+    }
+}
+
+/// The settings of a broker that concern the placement of replicas.
+#[derive(Debug, Clone)]
+pub struct PlacementConfig {
+    /// The broker's failure domain; empty if it has none.
+    pub rack: String,
+    /// How long a broker must be unreachable before its replicas are rebuilt on other brokers.
+    pub rebuild_delay: Duration,
+    /// The rate at which this broker receives existing data for new or repaired replicas, in bytes per second.
+    pub transfer_bytes_per_second: u64,
+}
+
+impl Default for PlacementConfig {
+    fn default() -> Self {
+        // A reboot takes less than the delay. The rate leaves half of a gigabit link to clients and to new entries.
+        Self {
+            rack: String::new(),
+            rebuild_delay: Duration::from_mins(10),
+            transfer_bytes_per_second: 64 << 20,
+        }
+    }
 }

@@ -5,12 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aklight_common::PartitionId;
 use aklight_common::clock::SharedClock;
+use aklight_common::{BrokerId, PartitionId};
 use aklight_log::{Disk, read_checkpoint};
 
 use crate::base::{BaseDir, PartitionBase};
-use crate::data_dir::{partition_of_dir, read_saved_streams};
+use crate::data_dir::{BrokerIdentity, IDENTITY_FILE, partition_of_dir, read, read_saved_streams};
 use crate::metadata::read_streams;
 use crate::partition::series::block_file;
 use crate::partition::{base_manifest, series_manifest};
@@ -24,6 +24,8 @@ pub struct LogInventory {
     saved: Option<Arc<StreamTable>>,
     /// The table at the end of the metadata's log, if that can be read.
     current: Option<Arc<StreamTable>>,
+    /// The broker that owns the directory.
+    broker: BrokerId,
 }
 
 impl LogInventory {
@@ -32,7 +34,11 @@ impl LogInventory {
     pub fn read(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> Self {
         let saved = read_saved_streams(disk, dir);
         // Corruption of the metadata is reported when its log is verified.
-        Self { saved, current: read_streams(disk, &dir.join("metadata.log"), clock).ok() }
+        let identity = read(disk, &dir.join(IDENTITY_FILE))
+            .ok()
+            .and_then(|it| serde_json::from_slice::<BrokerIdentity>(&it).ok());
+        let broker = BrokerId(identity.map_or(0, |it| it.broker));
+        Self { saved, current: read_streams(disk, &dir.join("metadata.log"), clock).ok(), broker }
     }
 
     /// Whether the broker is known to have created a log. Otherwise the log may be missing or incomplete.
@@ -42,14 +48,21 @@ impl LogInventory {
             |table: &Arc<StreamTable>| PartitionId(table.default_stream().partition_count());
         let saved_end = self.saved.as_ref().map(|table| table.next_partition());
         let end = saved_end.or_else(|| self.current.as_ref().map(default_end));
-        partition_of_dir(log).zip(end).is_none_or(|(id, end)| id < end)
+        let is_held = |id| {
+            self.saved.as_ref().is_none_or(|table| {
+                table.is_deleted(id) || table.held_since(id, self.broker).is_some()
+            })
+        };
+        partition_of_dir(log).zip(end).is_none_or(|(id, end)| id < end && is_held(id))
     }
 
-    /// Whether the stream of a log was deleted. Some or all of the log's files may still exist.
+    /// Whether the stream of a log was deleted, or its partition has moved away. Some or all of the log's files may still exist.
     #[must_use]
     pub fn is_deleted(&self, log: &str) -> bool {
-        let mut tables = self.saved.iter().chain(&self.current);
-        partition_of_dir(log).is_some_and(|id| tables.any(|table| table.is_deleted(id)))
+        let newest = self.saved.iter().chain(&self.current).max_by_key(|table| table.version());
+        partition_of_dir(log)
+            .zip(newest)
+            .is_some_and(|(id, table)| table.is_revoked(id, self.broker))
     }
 }
 
@@ -90,9 +103,7 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
         Err(error) => Err(format!("cannot be read ({error})")),
     };
     // A file is reported only if the checkpoint still names it, because compaction may have replaced it in the meantime.
-    for file in
-        &PartitionBase::open(&BaseDir { disk: disk.clone(), path: dir.to_owned() }, base).files
-    {
+    for file in &PartitionBase::open(&BaseDir::local(disk.clone(), dir.to_owned()), base).files {
         let (stored, named) = (file.stored, file.stored.to_snapshot_file());
         match check(&named) {
             Ok(bytes) => {
@@ -109,7 +120,7 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
             Err(_) => {}
         }
     }
-    for block in &blocks {
+    for block in blocks.iter().filter(|block| !block.is_remote) {
         match check(&block_file(block)) {
             Ok(bytes) => {
                 (report.samples, report.bytes) =

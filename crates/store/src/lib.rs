@@ -18,6 +18,7 @@
 //! {control, history} → {handle, node}.
 
 pub mod account_semaphore;
+pub mod backup;
 mod base;
 mod blocking;
 pub mod client_formats;
@@ -48,11 +49,12 @@ mod timestamp;
 mod writer;
 
 pub use aklight_protocol::api::{BrokerState, ClusterView};
-pub use blocking::{BlockingExecutor, run_blocking};
+pub use base::ObjectStorage;
+pub use blocking::{BlockingExecutor, block_on, run_blocking};
 pub use cluster::{
     BrokerStatus, FaultInjector, GroupStatus, InjectedFault, PeerRpcHandler, SharedPeerRpcHandler,
 };
-pub use config::StoreConfig;
+pub use config::{PlacementConfig, StoreConfig, TieringConfig};
 pub use control::{AlertingCheck, ClusterChange, ReadinessFailure};
 pub use error::{LogGap, StoreError};
 pub use handle::{

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::account_semaphore::AccountSemaphore;
-use crate::base::{BaseDir, BaseFile};
+use crate::base::{BaseDir, BaseFile, ObjectStorage, RemoteDir, RemoteStorage};
 use crate::blocking::BlockingExecutor;
 use crate::cluster::{
     self, FailureDetector, FaultyTransport, JoinError, PeerRpcHandler, QuiescenceMonitor,
@@ -45,22 +45,23 @@ use crate::events::EventLog;
 use crate::metadata::{
     BrokerInfo, ConsumerExpiry, MetadataError, MetadataStateMachine, MetadataStore,
 };
+use crate::partition::remote_cache::RemoteCache;
 use crate::partition::scrub::Scrubber;
 use crate::partition::series::SharedSeriesState;
 use crate::partition::{
-    Partition, PartitionContext, PartitionStateMachine, Partitions, base_manifest, compression,
+    PartitionContext, PartitionStateMachine, Partitions, ProxyContext, base_manifest, compression,
 };
 use crate::read::pattern_watch::WatchRegistry;
 use crate::replication::{
     BootstrapMode, GroupConfig, GroupError, GroupId, PeerTransport, Peers, RaftGroup,
     ReplicatedStateMachine, committed_hint, spawn_blocking_io, state_of_checkpoint,
 };
-use crate::retention::RetentionTask;
+use crate::retention::{RetentionTask, TieringTask};
 use crate::series::SeriesTasks;
 use crate::series::limits::SeriesLimiter;
 use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
-use crate::streams::{StreamDefaults, StreamTable};
+use crate::streams::{Assignment, StreamDefaults, StreamTable};
 use crate::telemetry::Telemetry;
 use crate::timestamp::TimestampGenerator;
 
@@ -171,6 +172,8 @@ pub struct NodeEnvironment {
     pub disk: Arc<dyn Disk>,
     /// The function that opens logs on that disk.
     pub open_log: OpenLogFn,
+    /// The object store of tiered storage, if there is one.
+    pub object_storage: Option<Arc<dyn ObjectStorage>>,
     /// The transport of messages to other brokers.
     pub transport: Arc<dyn PeerTransport>,
     /// Checks the credentials of clients. The node supplies it with the accounts, and stores its audit log.
@@ -207,6 +210,7 @@ struct NodeContext {
     /// The streams whose logs the data directory had at the start.
     saved_streams: Option<Arc<StreamTable>>,
     environment: NodeEnvironment,
+    remote_storage: Option<Arc<RemoteStorage>>,
     peers: Arc<Peers>,
     rpc_handler: Arc<PeerRpcHandler>,
     events: Arc<EventLog>,
@@ -238,9 +242,15 @@ impl Node {
         let data_dir = Arc::new(data_dir);
         let transport = FaultyTransport { inner: transport, faults: rpc_handler.faults().clone() };
         let peers = Arc::new(Peers::new(config.broker, Arc::new(transport)));
+        peers.set_transfer_rate(config.placement.transfer_bytes_per_second);
         let timestamps = Arc::new(TimestampGenerator::new(clock));
+        let remote_storage = environment
+            .object_storage
+            .clone()
+            .map(|it| RemoteStorage::new(it, config.tiering.cache_bytes));
         let context = Arc::new(NodeContext {
             config,
+            remote_storage,
             data_dir: data_dir.clone(),
             saved_streams: data_dir.saved_streams(),
             environment,
@@ -261,6 +271,7 @@ impl Node {
         context.start_serving_peers(&store);
         let reconciler = control::run_reconciler(store.clone(), data_dir.clone(), own_info);
         store.spawn_until_stopped(reconciler);
+        store.spawn_until_stopped(control::run_placement(store.clone()));
         store.spawn_until_stopped(control::expire_consumers(store.clone()));
         store.spawn_until_stopped(control::expire_client_states(store.clone()));
         store.spawn_until_stopped(control::run_audit_writer(store.clone()));
@@ -369,6 +380,7 @@ impl NodeContext {
             client: addresses.client.clone(),
             http: addresses.http.clone(),
             kafka: addresses.kafka.clone(),
+            rack: config.placement.rack.clone(),
         };
         let count = self.wait_for_partition_count(&metadata, &own_info, existing_partitions);
         let count = self.unless_removed(count).await?;
@@ -381,8 +393,14 @@ impl NodeContext {
         let _ = changes.wait_for(|streams| streams.next_partition().0 >= count).await;
         let (streams, mut opened_logs) = (changes.borrow().clone(), opened_logs.into_iter());
         // The logs that may not exist yet are created later, because that can fail on a full disk.
-        let is_saved =
-            |id| self.saved_streams.as_ref().is_some_and(|it| it.for_partition(id).is_some());
+        let is_saved = |id| {
+            let since = streams.held_since(id, config.broker);
+            since.is_some()
+                && self
+                    .saved_streams
+                    .as_ref()
+                    .is_some_and(|it| it.held_since(id, config.broker) == since)
+        };
         let (mut starting, ids) = (Vec::new(), streams.partitions());
         for id in ids.filter(|id| id.0 < count || is_saved(*id)) {
             data_dir.check_log_exists(&data_dir.partition(id), !peers.others().is_empty())?;
@@ -400,12 +418,23 @@ impl NodeContext {
             futures_util::future::try_join_all(starting).await?.into_iter().flatten().collect();
         logs::mark_complete(data_dir, !peers.others().is_empty())?;
         let StoreConfig { retention, disk_bytes, .. } = *config;
-        let defaults =
-            StreamDefaults { retention, segment_bytes: config.log.segment_bytes, disk_bytes };
+        let local_bytes = self.remote_storage.is_some().then_some(config.tiering.local_bytes);
+        let defaults = StreamDefaults {
+            retention,
+            segment_bytes: config.log.segment_bytes,
+            disk_bytes,
+            local_bytes,
+        };
         let partitions = Partitions::new(
             partitions,
-            changes,
-            self.commits.clone(),
+            ProxyContext {
+                peers: peers.clone(),
+                streams: changes,
+                commits: self.commits.clone(),
+                cache: RemoteCache::default(),
+                actors: self.actors.clone(),
+                stop: self.stop_actors.clone(),
+            },
             metadata.group().clone(),
             (defaults, metadata.state().watch_retention()),
             self.shared_quota_bytes.clone(),
@@ -421,15 +450,25 @@ impl NodeContext {
         log: Log,
         state_machine: Arc<dyn ReplicatedStateMachine>,
         bootstrap: &BootstrapMode,
+        assignment: Option<&Assignment>,
     ) -> Result<Option<RaftGroup>, NodeError> {
-        let (peers, bootstrap) = (self.peers.clone(), bootstrap.clone());
-        let config = GroupConfig { id, log: log.clone(), state_machine, peers, bootstrap };
+        let is_only_replica = self.is_only_replica(assignment);
+        let config = GroupConfig {
+            id,
+            log: log.clone(),
+            state_machine,
+            peers: self.peers.clone(),
+            bootstrap: bootstrap.clone(),
+            is_only_replica,
+            floor: assignment.and_then(|it| it.floor),
+            is_throttled: assignment.is_some_and(|it| !it.replicas.contains(&self.config.broker.0)),
+        };
         match RaftGroup::start(config).await {
             Ok(group) => {
                 self.rpc_handler.register_active(group.clone());
                 Ok(Some(group))
             }
-            Err(error) if log.has_found_corruption() && !self.peers.others().is_empty() => {
+            Err(error) if log.has_found_corruption() && !is_only_replica => {
                 tracing::warn!(%error, "the log is corrupt: reopening it to repair it");
                 log.close();
                 Ok(None)
@@ -440,6 +479,11 @@ impl NodeContext {
                 Err(error.into())
             }
         }
+    }
+
+    /// Whether no other broker has a replica of a group with this assignment.
+    fn is_only_replica(&self, assignment: Option<&Assignment>) -> bool {
+        assignment.map_or_else(|| self.peers.others().is_empty(), |it| it.holders.len() == 1)
     }
 
     /// Repairs any corruption in the metadata's log with entries fetched from other brokers, and returns the log. If
@@ -456,8 +500,7 @@ impl NodeContext {
         }
     }
 
-    /// Fetches any missing entries of a log from other brokers, and returns the repaired log. If there are no
-    /// other brokers, returns the log unchanged.
+    /// Fetches any missing entries of a log from other brokers, and returns the repaired log.
     async fn repair_log(
         &self,
         id: GroupId,
@@ -465,9 +508,7 @@ impl NodeContext {
         log: Log,
         report: OpenReport,
     ) -> Result<Log, NodeError> {
-        if report.corruptions.is_empty() && report.missing_tail.is_none()
-            || self.peers.others().is_empty()
-        {
+        if report.corruptions.is_empty() && report.missing_tail.is_none() {
             return Ok(log);
         }
         log.close();
@@ -489,9 +530,6 @@ impl NodeContext {
     /// Replaces the base of a partition by that of another broker if one of its files is corrupt or missing. Returns
     /// whether it has done so. The log is closed in that case, and may lack entries when it is opened again.
     async fn repair_base(&self, id: GroupId, dir: &BaseDir, log: &Log) -> Result<bool, NodeError> {
-        if self.peers.others().is_empty() {
-            return Ok(false);
-        }
         let (checked, checked_dir) = (log.clone(), dir.clone());
         let permit = self.open_permits.acquire().await;
         let is_intact = spawn_blocking_io(move || {
@@ -548,8 +586,9 @@ impl NodeContext {
         let (state_machine, group) = loop {
             let log = self.repair_metadata_log(opened.0, opened.1).await?;
             let state_machine = Arc::new(MetadataStateMachine::default());
-            if let Some(group) =
-                self.start_group(GroupId::Metadata, log, state_machine.clone(), bootstrap).await?
+            if let Some(group) = self
+                .start_group(GroupId::Metadata, log, state_machine.clone(), bootstrap, None)
+                .await?
             {
                 break (state_machine, group);
             }
@@ -628,31 +667,41 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Starts the local replica of a partition. Returns `None` if its stream is deleted while it waits for a repair.
+    /// Starts the local replica of a partition. Returns `None` if it is deleted or moved while it waits for a repair.
     async fn start_partition(
         &self,
         id: PartitionId,
         mut opened: Option<(Log, OpenReport)>,
         bootstrap: BootstrapMode,
         streams: watch::Receiver<Arc<StreamTable>>,
-    ) -> Result<Option<Arc<Partition>>, NodeError> {
+    ) -> Result<Option<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>, NodeError> {
         let group_id = GroupId::Partition(id);
         let dir = self.data_dir.partition(id);
-        let base_dir = BaseDir { disk: self.environment.disk.clone(), path: dir.clone() };
+        let remote = RemoteDir::new(self.remote_storage.clone(), &self.peers.cluster(), id);
+        let base_dir = BaseDir { disk: self.environment.disk.clone(), path: dir.clone(), remote };
         let (state_machine, group) = loop {
             let (log, report) = match opened.take() {
                 Some(opened) => opened,
                 None => self.open(group_id, &dir).await?,
             };
+            let table = streams.borrow().clone();
             let repaired = async {
+                if self.is_only_replica(table.assignment(id)) {
+                    return Ok(Some(log));
+                }
                 let log = self.repair_log(group_id, &dir, log, report).await?;
                 self.rpc_handler.register_inactive(group_id, log.clone(), committed_hint(&log));
                 Ok::<_, NodeError>(
                     (!self.repair_base(group_id, &base_dir, &log).await?).then_some(log),
                 )
             };
-            let is_deleted =
-                async { streams.clone().wait_for(|streams| streams.is_deleted(id)).await.is_ok() };
+            let is_deleted = async {
+                streams
+                    .clone()
+                    .wait_for(|streams| streams.is_revoked(id, self.config.broker))
+                    .await
+                    .is_ok()
+            };
             let repaired = tokio::select! {
                 biased;
                 repaired = repaired => repaired?,
@@ -671,8 +720,9 @@ impl NodeContext {
                 shared_quota_bytes: self.shared_quota_bytes.clone(),
                 series: self.series.clone(),
             }));
-            if let Some(group) =
-                self.start_group(group_id, log, state_machine.clone(), &bootstrap).await?
+            if let Some(group) = self
+                .start_group(group_id, log, state_machine.clone(), &bootstrap, table.assignment(id))
+                .await?
             {
                 // This broker votes in the group, but must not lead it yet, because records are accepted only when all
                 // partitions are running.
@@ -680,10 +730,7 @@ impl NodeContext {
                 break (state_machine, group);
             }
         };
-        let (peers, stop) = (self.peers.clone(), self.stop_actors.child_token());
-        let (partition, actor) = Partition::new(id, group, state_machine, peers, stop);
-        self.actors.spawn(actor.run());
-        Ok(Some(Arc::new(partition)))
+        Ok(Some((id, group, state_machine)))
     }
 
     /// Creates the `Store` through which client connections and HTTP requests reach the broker's data.
@@ -702,6 +749,7 @@ impl NodeContext {
             events: self.events.clone(),
             timestamps: self.timestamps.clone(),
             heartbeats: parking_lot::Mutex::default(),
+            first_missed: parking_lot::Mutex::default(),
         };
         let inflight_bytes_max = self.config.inflight_bytes_max;
         Arc::new(Store {
@@ -726,6 +774,7 @@ impl NodeContext {
             readiness: Arc::default(),
             lag_cache: tokio::sync::Mutex::default(),
             broker: self.config.broker,
+            rebuild_delay: self.config.placement.rebuild_delay,
             address,
             events: self.events.clone(),
             stats,
@@ -737,7 +786,7 @@ impl NodeContext {
     /// Makes this broker accept every kind of request from other brokers, and allows it to become the leader of
     /// partitions.
     fn start_serving_peers(&self, store: &Store) {
-        self.rpc_handler.set_partitions(store.partitions.clone());
+        self.rpc_handler.set_partitions(store.partitions.clone(), store.series_limiter.clone());
         for partition in store.partitions.all().iter() {
             if store.partitions.is_default(partition.id) || self.peers.others().is_empty() {
                 partition.group().set_electable(true);
@@ -785,6 +834,18 @@ impl NodeContext {
             stats: stats.clone(),
         };
         tasks.push(tokio::spawn(series.run(stopping.clone())));
+        if let Some(storage) = self.remote_storage.clone() {
+            let tiering = TieringTask {
+                partitions: partitions.clone(),
+                metadata: store.metadata.clone(),
+                storage,
+                cluster: self.peers.cluster(),
+                local_series_retention: self.config.tiering.local_series_retention,
+                events: events.clone(),
+                stats: stats.clone(),
+            };
+            tasks.push(tokio::spawn(tiering.run(stopping.clone())));
+        }
         let reserve_bytes = self.config.log.reserve_bytes;
         let retention = RetentionTask {
             partitions: partitions.clone(),

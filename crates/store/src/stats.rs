@@ -27,6 +27,8 @@ pub struct Stats {
     pub disk_bytes_max: Gauge,
     /// The free space on the disk of the data directory, in bytes.
     pub disk_free_bytes: Gauge,
+    /// 1 while requests to the object store fail.
+    pub object_store_failing: Gauge,
     /// The partitions whose replica on this broker neither sends nor expects heartbeats.
     pub quiescent_partitions: Gauge,
     /// The time at which the last scrub pass ended, in seconds since the Unix epoch. It is 0 until the first pass has
@@ -147,6 +149,11 @@ impl Stats {
             "records_disk_limit_bytes",
             "Bytes that all partitions may take before the oldest records are deleted; 0 without a limit",
             self.disk_bytes_max.clone(),
+        );
+        registry.register(
+            "object_store_failing",
+            "1 while the object store cannot be used, so that old data stays on the local disk",
+            self.object_store_failing.clone(),
         );
         registry.register(
             "client_states",

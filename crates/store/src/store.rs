@@ -5,6 +5,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use aklight_auth::Authenticator;
 use aklight_common::BrokerId;
@@ -18,7 +19,7 @@ use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault
 use crate::events::EventLog;
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::Partitions;
-use crate::read::lag::LagCache;
+use crate::partition::lag_cache::LagCache;
 use crate::read::pattern_watch::WatchRegistry;
 use crate::replication::{Peers, RaftGroup};
 use crate::series::limits::SeriesLimiter;
@@ -58,6 +59,8 @@ pub struct Store {
     /// Held while the lag of consumers is counted, so that counting occupies only one thread.
     pub(crate) lag_cache: tokio::sync::Mutex<LagCache>,
     pub(crate) broker: BrokerId,
+    /// See [`crate::PlacementConfig::rebuild_delay`].
+    pub(crate) rebuild_delay: Duration,
     /// The address at which clients reach this broker.
     pub(crate) address: String,
     pub(crate) events: Arc<EventLog>,

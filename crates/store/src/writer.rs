@@ -450,7 +450,7 @@ impl BatchWriter {
     fn begin_batch(&mut self, index: usize) -> Result<(), StoreError> {
         let (batch, partitions) = (&mut self.batches[index], &self.store.partitions);
         let (is_default, partition) =
-            (partitions.is_default(batch.partition), partitions.get(batch.partition));
+            (partitions.is_default(batch.partition), partitions.local(batch.partition));
         let principal = self.principal.as_ref().filter(|it| it.quota_account().is_some());
         if let Some((principal, partition)) =
             principal.zip(partition.as_ref()).filter(|_| is_default)
@@ -478,7 +478,7 @@ impl BatchWriter {
         else {
             return Ok(());
         };
-        let partition = self.store.partitions.get(*id);
+        let partition = self.store.partitions.local(*id);
         let Some(partition) =
             partition.filter(|it| !it.topics.contains(topic) && !new_topics.contains(topic))
         else {
@@ -507,7 +507,7 @@ impl BatchWriter {
             return Ok(());
         }
         let record = Record { time_us: store.timestamps.now_us(), ..*record };
-        let partitions = || store.partitions.for_topics(&[record.topic]);
+        let partitions = || store.partitions.related(self.router.streams.for_topic(record.topic));
         store.series_limiter.check_record(principal, &record, partitions)
     }
 
@@ -646,13 +646,17 @@ impl BatchWriter {
             if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account)
                 && store.partitions.is_default(id)
             {
-                store.write_quotas.add_batch(account, &partition, body.bytes.len(), dedup_ids);
+                store.write_quotas.add_batch(
+                    account,
+                    &store.partitions.default[id.0 as usize],
+                    body.bytes.len(),
+                    dedup_ids,
+                );
             }
             if has_samples
-                && partition.series().is_lagging()
-                && Box::pin(timeout_at(deadline, partition.series().wait_for_capacity()))
-                    .await
-                    .is_err()
+                && let Some(local) = partition.local()
+                && local.series().is_lagging()
+                && Box::pin(timeout_at(deadline, local.series().wait_for_capacity())).await.is_err()
             {
                 appends.push(AppendHandle::refused(id, "the series store lags behind the log"));
                 continue;

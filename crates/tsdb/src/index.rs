@@ -36,7 +36,9 @@ impl<'a> LabelMatcher<'a> {
         Self { name, prefix, predicate: Some(predicate) }
     }
 
-    pub(crate) fn accepts(&self, value: &str) -> bool {
+    /// Whether a label with this value matches.
+    #[must_use]
+    pub fn accepts(&self, value: &str) -> bool {
         self.predicate.map_or(value == self.prefix, |predicate| {
             value.starts_with(self.prefix) && predicate(value)
         })

@@ -18,6 +18,7 @@
 mod block;
 mod codec;
 mod compaction;
+mod export;
 mod head;
 mod head_chunk;
 mod index;
@@ -29,6 +30,7 @@ use std::io;
 
 pub use block::{BLOCK_SUFFIX, BlockCache, BlockMeta};
 pub use compaction::{CompactedBlock, Compaction};
+pub use export::SeriesExporter;
 pub use index::LabelMatcher;
 pub use samples::Samples;
 pub use select::{SelectRange, SelectedSeries, SeriesChunks, SeriesSet};

@@ -11,6 +11,7 @@ use aklight_common::sample::ChunkInfo;
 use foldhash::HashMap;
 
 use crate::block::{Block, ChunkMeta};
+use crate::export::ImportedChunks;
 use crate::head_chunk::HeadChunk;
 use crate::samples::Samples;
 use crate::{DAY_MS, TsdbError};
@@ -41,6 +42,7 @@ impl From<RangeInclusive<i64>> for SelectRange {
 pub enum SeriesPart {
     Block(Arc<Block>, u32),
     Head(Arc<HeadChunk>),
+    Imported(Arc<ImportedChunks>),
 }
 
 /// A series whose samples are not read yet.
@@ -57,7 +59,7 @@ pub struct SeriesSet {
     pub(crate) range: SelectRange,
     series: Vec<SelectedSeries>,
     indexes: HashMap<Labels, usize>,
-    bytes: usize,
+    pub(crate) bytes: usize,
     bytes_max: usize,
 }
 
@@ -112,6 +114,7 @@ impl SeriesSet {
 
 enum ChunkSource<'a> {
     Block(&'a Block, ChunkMeta),
+    Imported(&'a ImportedChunks, ChunkMeta),
     /// A range of the decoded samples of the head.
     Head(Range<usize>),
 }
@@ -154,6 +157,19 @@ impl SelectedSeries {
                         }
                     }
                 }
+                SeriesPart::Imported(imported) => {
+                    for chunk in imported
+                        .chunks
+                        .iter()
+                        .filter(|it| range.overlaps(it.info.first_ms, it.info.last_ms))
+                    {
+                        sources.push((
+                            sources.len(),
+                            chunk.info,
+                            ChunkSource::Imported(imported, *chunk),
+                        ));
+                    }
+                }
                 _ => {}
             }
         }
@@ -194,6 +210,14 @@ impl SelectedSeries {
         let bounds = self.parts.iter().map(|part| match part {
             SeriesPart::Block(block, _) => (block.meta.min_ms, block.meta.max_ms),
             SeriesPart::Head(chunk) => (chunk.min_ms, chunk.max_ms),
+            SeriesPart::Imported(imported) => {
+                let infos = imported
+                    .chunks
+                    .iter()
+                    .map(|chunk| chunk.info)
+                    .filter(|it| it.last_ms >= *range.start());
+                infos.map(|it| (it.first_ms, it.last_ms)).min().unwrap_or((i64::MAX, i64::MIN))
+            }
         });
         bounds
             .filter(|(_, max_ms)| max_ms >= range.start())
@@ -264,7 +288,7 @@ impl SeriesChunks<'_> {
     #[must_use]
     pub fn sample_count(&self) -> usize {
         let count = |(.., source): &(_, _, ChunkSource<'_>)| match source {
-            ChunkSource::Block(_, chunk) => chunk.count,
+            ChunkSource::Block(_, chunk) | ChunkSource::Imported(_, chunk) => chunk.count,
             ChunkSource::Head(indexes) => indexes.len(),
         };
         self.sources.iter().map(count).sum()
@@ -276,6 +300,7 @@ impl SeriesChunks<'_> {
         for (.., source) in &sources {
             match source {
                 ChunkSource::Block(block, chunk) => block.decode(chunk, out)?,
+                ChunkSource::Imported(imported, chunk) => imported.decode(chunk, out)?,
                 ChunkSource::Head(indexes) => {
                     out.times.extend_from_slice(&self.head.times[indexes.clone()]);
                     out.values.extend_from_slice(&self.head.values[indexes.clone()]);

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use aklight_common::labels::Labels;
-use aklight_log::Disk;
 use aklight_log::disk::remove_if_exists;
+use aklight_log::{Disk, DiskFile};
 use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,8 @@ pub struct TsdbStats {
     pub blocks: usize,
     /// The size of all blocks.
     pub block_bytes: u64,
+    /// The size of the blocks that are not in the object store.
+    pub local_block_bytes: u64,
     /// The number of samples in all blocks.
     pub block_samples: u64,
 }
@@ -199,7 +201,34 @@ impl Tsdb {
     /// Creates an empty store, whose blocks are in the directory `path`. Does not use the disk.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf, cache: Arc<BlockCache>) -> Self {
-        Self { dir: Arc::new(BlockDir { disk, path, cache }), state: RwLock::default() }
+        Self {
+            dir: Arc::new(BlockDir { disk, path, cache, open_remote: None }),
+            state: RwLock::default(),
+        }
+    }
+
+    /// Makes an empty store read the blocks that are [remote](BlockMeta::is_remote) with `open`.
+    #[must_use]
+    pub fn with_remote(
+        self,
+        open: impl Fn(&BlockMeta) -> Arc<dyn DiskFile> + Send + Sync + 'static,
+    ) -> Self {
+        let (disk, path, cache) =
+            (self.dir.disk.clone(), self.dir.path.clone(), self.dir.cache.clone());
+        Self {
+            dir: Arc::new(BlockDir { disk, path, cache, open_remote: Some(Arc::new(open)) }),
+            ..self
+        }
+    }
+
+    /// Records that a block is in the object store, so that its local file becomes unused.
+    pub fn mark_remote(&self, uploaded: &BlockMeta) {
+        let mut state = self.state.write();
+        let mut blocks = state.blocks.clone();
+        for block in blocks.iter_mut().filter(|block| block.meta == *uploaded) {
+            *block = Block::new(&self.dir, BlockMeta { is_remote: true, ..*uploaded });
+        }
+        state.set_blocks(blocks);
     }
 
     /// Replaces the content of the store by the blocks of a manifest. A missing file is reported when it is read.
@@ -227,6 +256,12 @@ impl Tsdb {
         };
         let (block_bytes, block_samples) = (sum(|meta| meta.bytes), sum(|meta| meta.samples));
         TsdbStats {
+            local_block_bytes: state
+                .blocks
+                .iter()
+                .filter(|it| !it.meta.is_remote)
+                .map(|it| it.meta.bytes)
+                .sum(),
             active_series: state.head.active,
             blocks: state.blocks.len(),
             block_bytes,
@@ -506,8 +541,9 @@ impl Tsdb {
         state.removed.retain(|(_, block)| block.strong_count() > 0);
         let (pinned, blocks) =
             (state.removed.iter().map(|(name, _)| name.clone()), state.blocks.iter());
-        let used: foldhash::HashSet<_> =
-            pinned.chain(blocks.map(|block| block.meta.file_name())).collect();
+        let used: foldhash::HashSet<_> = pinned
+            .chain(blocks.filter(|block| !block.meta.is_remote).map(|block| block.meta.file_name()))
+            .collect();
         let has_pinned = !state.removed.is_empty();
         drop(state);
         for name in self.dir.disk.list(&self.dir.path)? {

@@ -16,8 +16,8 @@ use crate::network::Link;
 use crate::rng::SimRng;
 
 /// The maximum number of brokers in a simulated cluster, removed ones included. A Raft group has at most five voters,
-/// so this allows for two brokers that do not vote.
-const BROKERS_MAX: u64 = 7;
+/// so this allows for four brokers that do not vote.
+const BROKERS_MAX: u64 = 9;
 
 /// A change to the cluster that can be requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,8 @@ pub enum AdminOp {
     TransferLeader,
     Add,
     Remove,
+    /// The replicas of a broker move to others, and it is then removed.
+    Decommission,
     /// A new broker replaces one that is lost.
     Replace,
 }
@@ -41,13 +43,14 @@ pub struct ClusterAdmin {
     pending: Vec<(OutcomeSlot, Option<u64>)>,
     /// The number of changes that succeeded.
     pub succeeded: u64,
+    has_decommissioned: bool,
 }
 
 impl ClusterAdmin {
     /// Returns the state for a cluster of brokers 1 to `last_id`, without any changes yet.
     pub fn new(seed: u64, last_id: u64) -> Self {
         let rng = SimRng::for_component(seed, "changes");
-        Self { rng, last_id, pending: Vec::new(), succeeded: 0 }
+        Self { rng, last_id, pending: Vec::new(), succeeded: 0, has_decommissioned: false }
     }
 
     /// Whether a requested change to the cluster still waits for its response.
@@ -73,8 +76,12 @@ impl ClusterAdmin {
         let Some(mut target) = self.rng.pick(&ids).copied() else { return };
         if let Some(corruptible) = corruptible {
             let views = hosts.iter().filter_map(SimHost::cluster);
-            let members = views.map(|view| view.brokers.len()).min();
-            if change == AdminOp::Remove && members.is_none_or(|members| members <= 3) {
+            let members = views
+                .map(|view| view.brokers.iter().filter(|it| !it.decommissioning).count())
+                .min();
+            if matches!(change, AdminOp::Remove | AdminOp::Decommission)
+                && members.is_none_or(|members| members <= 3)
+            {
                 return;
             }
             if change == AdminOp::Replace {
@@ -103,6 +110,7 @@ impl ClusterAdmin {
                 AdminOp::TransferLeader => ClusterChange::TransferLeader { group, to: target },
                 AdminOp::Add => ClusterChange::AddBroker { broker: new, peer: address },
                 AdminOp::Remove => ClusterChange::RemoveBroker(target),
+                AdminOp::Decommission => ClusterChange::DecommissionBroker(target),
                 AdminOp::Replace => {
                     ClusterChange::ReplaceBroker { dead: target, broker: new, peer: address }
                 }
@@ -110,6 +118,7 @@ impl ClusterAdmin {
             *slot.lock() = Some(store.change_cluster(command).await.is_ok());
         });
         if spawned {
+            self.has_decommissioned |= change == AdminOp::Decommission;
             self.last_id = new_broker.unwrap_or(self.last_id);
             self.pending.push((outcome, new_broker));
         }
@@ -182,6 +191,12 @@ impl ClusterAdmin {
         for host in hosts.iter_mut().filter(|host| host.is_decommissioned && !is_removed(host)) {
             host.is_decommissioned = false;
             host.start()?;
+        }
+        if let Some(view) =
+            hosts.iter().filter(|_| self.has_decommissioned).find_map(SimHost::cluster)
+            && let Some(broker) = view.brokers.iter().find(|it| it.decommissioning)
+        {
+            return Ok(Some(format!("broker {} to be decommissioned", broker.id)));
         }
         let remaining = hosts.iter().find(|host| is_removed(host));
         Ok(remaining

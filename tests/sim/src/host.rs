@@ -22,7 +22,8 @@ use aklight_store::stats::WritePathCounts;
 use aklight_store::transport::{Peer, PeerHandler};
 use aklight_store::{
     AdvertisedAddresses, ClusterView, FaultInjector, Node, NodeEnvironment, PeerRpcHandler,
-    SharedPeerRpcHandler, ShutdownReason, StoreConfig, StoreHandle, Telemetry,
+    PlacementConfig, SharedPeerRpcHandler, ShutdownReason, StoreConfig, StoreHandle, Telemetry,
+    TieringConfig,
 };
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -33,6 +34,7 @@ use crate::disk::{DiskLatency, SimDisk};
 use crate::injected_bugs::InjectedBug;
 use crate::listeners::{ProtocolServers, SimListeners};
 use crate::network::SimNetwork;
+use crate::object_storage::SimObjectStorage;
 use crate::rng::SimRng;
 use crate::trace::Trace;
 
@@ -78,6 +80,9 @@ pub const RETENTION_US: u64 = 24 * 3600 * 1_000_000;
 /// moves unfinished messages to the base, and a broker needs a snapshot after a few seconds of downtime.
 pub const SHORT_RETENTION_US: u64 = 1_000_000;
 
+/// After this time, the replicas of a dead broker are rebuilt in a run with `--placement`. Many faults last longer.
+const REBUILD_DELAY: Duration = Duration::from_secs(3);
+
 /// How long a broker that failed to start waits before the next attempt, in microseconds.
 const START_RETRY_US: u64 = 2_000_000;
 
@@ -95,6 +100,8 @@ pub struct SimContext {
     /// How long brokers keep records, in microseconds.
     pub retention_us: u64,
     pub segment_bytes: u64,
+    /// The object store, in a run in which replicas move and segments are uploaded.
+    pub objects: Option<SimObjectStorage>,
 }
 
 /// The state of the broker on a running host.
@@ -215,6 +222,7 @@ impl SimHost {
             open_log: Arc::new(move |dir, options| {
                 logs.open_log(dir, options, log_clock.clone(), &latency)
             }),
+            object_storage: sim.objects.clone().map(|it| Arc::new(it) as _),
             transport: sim.net.transport(self.id),
             authenticator: Authenticator::new(AuthConfig::DISABLED, clock.clone()),
         };
@@ -253,6 +261,17 @@ impl SimHost {
         Ok(())
     }
 
+    fn placement_config(&self) -> PlacementConfig {
+        match self.sim.objects {
+            Some(_) => PlacementConfig {
+                rack: format!("rack{}", self.id % 3),
+                rebuild_delay: REBUILD_DELAY,
+                ..PlacementConfig::default()
+            },
+            None => PlacementConfig::default(),
+        }
+    }
+
     fn config(&self) -> StoreConfig {
         let is_early = self.sim.bug == Some(InjectedBug::EarlyRetention);
         let age_us = if is_early { 1_000_000 } else { self.sim.retention_us };
@@ -268,6 +287,12 @@ impl SimHost {
             disk_bytes: None,
             inflight_bytes_max: 4 << 20,
             series: aklight_store::SeriesConfig::default(),
+            placement: self.placement_config(),
+            tiering: TieringConfig {
+                local_bytes: self.sim.segment_bytes,
+                local_series_retention: Duration::ZERO,
+                cache_bytes: 16 << 20,
+            },
         }
     }
 
@@ -388,6 +413,7 @@ impl SimHost {
             Some(backup) if self.sim.bug == Some(InjectedBug::RestoredBackup) => backup,
             _ => after,
         };
+        self.sim.objects.iter().for_each(SimObjectStorage::lose_volatile);
         self.sim.listeners.close(self.id);
         self.sim.net.leave(self.id);
         let BrokerProcess { runtime, node, .. } = running;
@@ -461,6 +487,18 @@ impl SimHost {
             name.strip_prefix("partition_")?.strip_suffix(".log")?.parse().ok()
         };
         self.disk.list(Path::new(DATA_DIR)).unwrap_or_default().iter().filter_map(parse).collect()
+    }
+
+    /// Deletes a replica, and makes the broker forget that it has had one. This is the injected bug
+    /// `deleted-before-successor`.
+    pub fn delete_replica(&mut self, id: u32) -> std::io::Result<()> {
+        self.crash(CrashKind::Kill);
+        let dir = Path::new(DATA_DIR).join(format!("partition_{id}.log"));
+        for name in self.disk.list(&dir).unwrap_or_default() {
+            drop(self.disk.remove(&dir.join(name)));
+        }
+        drop(self.disk.remove(&Path::new(DATA_DIR).join(aklight_store::data_dir::STREAMS_FILE)));
+        self.start()
     }
 
     /// Flips one bit of a log segment, a base file or a block, or truncates one. The host must be stopped.

@@ -117,6 +117,11 @@ pub enum InjectedBug {
     /// When a partition's log is opened, it drops all entries that its checkpoint covers. Unlike retention, it does not
     /// first flush their samples to blocks.
     PurgeBeforeFlush,
+    /// The brokers that a reassignment moves a partition away from delete their replicas when it begins.
+    DeletedBeforeSuccessor,
+    /// The object store serves an upload before it is durable, and loses it with the next crash. So the local segment is
+    /// deleted before its upload is committed.
+    DeletedBeforeUpload,
 }
 
 impl InjectedBug {
@@ -142,10 +147,16 @@ impl InjectedBug {
         )
     }
 
+    /// Whether the bug shows only in a run with `--placement`.
+    #[must_use]
+    pub const fn needs_placement(self) -> bool {
+        matches!(self, Self::DeletedBeforeSuccessor | Self::DeletedBeforeUpload)
+    }
+
     /// Whether the bug shows only in a run with streams.
     #[must_use]
     pub const fn needs_streams(self) -> bool {
-        matches!(self, Self::SkippedCompaction | Self::AckAfterFence)
+        matches!(self, Self::SkippedCompaction | Self::AckAfterFence | Self::DeletedBeforeSuccessor)
     }
 
     /// Returns the guarantees of AKLight that the bug violates. The simulation has found the bug if it reports a
@@ -166,6 +177,9 @@ impl InjectedBug {
             Self::PurgedUnackedMessages => &[Rule::NoMessageLoss],
             Self::SkippedCompaction => &[Rule::Tombstones],
             Self::AckAfterFence => &[Rule::Durability],
+            Self::DeletedBeforeSuccessor => &[Rule::Durability],
+            // A read of a missing object is an error, so the final audit cannot end.
+            Self::DeletedBeforeUpload => &[Rule::Liveness],
             Self::PurgeBeforeFlush => &[Rule::ExactQueries],
         }
     }

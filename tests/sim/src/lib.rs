@@ -37,6 +37,7 @@ mod listeners;
 pub mod microbench;
 mod nemesis;
 mod network;
+mod object_storage;
 mod recorder;
 mod rng;
 pub mod runner;

@@ -38,6 +38,9 @@ enum FaultKind {
     ReplaceBroker,
     /// Occurs only in a run with streams or series.
     LongOutage,
+    /// These occur only in a run with `--placement`.
+    Decommission,
+    FailingObjectStore,
 }
 
 const FAULT_KINDS: [FaultKind; 21] = [
@@ -76,6 +79,7 @@ const OUTAGE_US: (u64, u64) = (12_000_000, 32_000_000);
 #[derive(Debug, Clone, Copy)]
 enum FaultRecovery {
     Links,
+    ObjectStore,
     Host(u64, HostRecovery),
 }
 
@@ -142,7 +146,7 @@ impl Nemesis {
         if has_long_outages && brokers > 1 {
             enabled.push(FaultKind::LongOutage);
         }
-        if brokers == 1 {
+        if brokers == 1 || bug == Some(InjectedBug::DeletedBeforeSuccessor) {
             // Leave out the faults that destroy a broker's data, because a single broker has the only replica.
             enabled
                 .retain(|kind| !matches!(kind, FaultKind::Corruption | FaultKind::ReplaceBroker));
@@ -166,6 +170,15 @@ impl Nemesis {
         }
     }
 
+    /// Adds the faults and changes of a run with `--placement`.
+    pub fn enable_placement(&mut self) {
+        self.enabled.extend([
+            FaultKind::AddBroker,
+            FaultKind::Decommission,
+            FaultKind::FailingObjectStore,
+        ]);
+    }
+
     /// Ends the expired faults, and injects the next fault if its time has come.
     ///
     /// # Errors
@@ -173,7 +186,7 @@ impl Nemesis {
     pub fn step(&mut self, hosts: &mut Vec<SimHost>, sim: &SimContext) -> std::io::Result<()> {
         let (now_us, net) = (sim.trace.now_us(), &sim.net);
         self.admin.step(sim, hosts)?;
-        self.end_expired_faults(now_us, hosts, net)?;
+        self.end_expired_faults(now_us, hosts, sim)?;
         if now_us < self.next_us {
             return Ok(());
         }
@@ -215,6 +228,13 @@ impl Nemesis {
             FaultKind::MoveLeader => {
                 self.admin.request(AdminOp::TransferLeader, corruptible, hosts)
             }
+            FaultKind::FailingObjectStore => {
+                sim.objects.iter().for_each(|it| it.set_failing(self.rng.between(1, 4)));
+                self.recoveries.push((until_us, FaultRecovery::ObjectStore));
+            }
+            FaultKind::Decommission => {
+                self.admin.request(AdminOp::Decommission, corruptible, hosts)
+            }
             FaultKind::AddBroker => self.admin.request(AdminOp::Add, corruptible, hosts),
             FaultKind::RemoveBroker => self.admin.request(AdminOp::Remove, corruptible, hosts),
             FaultKind::ReplaceBroker => self.admin.request(AdminOp::Replace, corruptible, hosts),
@@ -227,7 +247,7 @@ impl Nemesis {
     /// # Errors
     /// When a host cannot be started.
     pub fn heal(&mut self, hosts: &mut [SimHost], sim: &SimContext) -> std::io::Result<()> {
-        self.end_expired_faults(u64::MAX, hosts, &sim.net)?;
+        self.end_expired_faults(u64::MAX, hosts, sim)?;
         sim.net.set_links(&Link::default());
         for host in hosts {
             host.clock.set_skew_us(0);
@@ -243,16 +263,23 @@ impl Nemesis {
         &mut self,
         now_us: u64,
         hosts: &mut [SimHost],
-        net: &SimNetwork,
+        sim: &SimContext,
     ) -> std::io::Result<()> {
         let recoveries = std::mem::take(&mut self.recoveries);
         let (expired, active): (Vec<_>, Vec<_>) =
             recoveries.into_iter().partition(|(at_us, _)| *at_us <= now_us);
         self.recoveries = active;
         for (_, recovery) in expired {
-            let FaultRecovery::Host(id, recovery) = recovery else {
-                net.set_links(&Link::default());
-                continue;
+            let (id, recovery) = match recovery {
+                FaultRecovery::Host(id, recovery) => (id, recovery),
+                FaultRecovery::Links => {
+                    sim.net.set_links(&Link::default());
+                    continue;
+                }
+                FaultRecovery::ObjectStore => {
+                    sim.objects.iter().for_each(|it| it.set_failing(0));
+                    continue;
+                }
             };
             let Some(host) = hosts.iter_mut().find(|host| host.id == id) else { continue };
             match recovery {

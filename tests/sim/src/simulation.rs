@@ -17,7 +17,7 @@ use aklight_common::{BrokerId, Term};
 use aklight_log::Fsync;
 use aklight_oracle::{Event, StreamOracle};
 use aklight_store::stats::WritePathCounts;
-use aklight_store::{StoreError, StoreHandle};
+use aklight_store::{ClusterView, StoreError, StoreHandle};
 use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Duration, Instant};
@@ -31,6 +31,7 @@ use crate::injected_bugs::InjectedBug;
 use crate::listeners::SimListeners;
 use crate::nemesis::Nemesis;
 use crate::network::{Link, SimNetwork};
+use crate::object_storage::SimObjectStorage;
 use crate::recorder::{CONVERGE_US_MAX, HistoryRecorder};
 use crate::rng::SimRng;
 use crate::trace::Trace;
@@ -102,6 +103,9 @@ pub struct RunMode {
     /// Write and query samples, and let retention delete their records after a second
     #[arg(long, conflicts_with_all = ["queues", "kafka_mqtt", "streams"])]
     pub series: bool,
+    /// Begin with up to seven brokers, decommission them, rebuild the replicas of dead ones, and upload old segments
+    #[arg(long)]
+    pub placement: bool,
 }
 
 /// Everything that determines a run.
@@ -145,6 +149,8 @@ struct Simulation {
     has_streams: bool,
     has_series: bool,
     observed_terms: BTreeSet<(u32, u64)>,
+    /// The Raft groups that were seen during a reassignment, each with its target.
+    reassignments: BTreeSet<(String, Vec<u64>)>,
 }
 
 /// Runs the simulation with one seed. If `verbose` is set, its events are printed to standard error.
@@ -166,8 +172,11 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     // Small segments let retention delete records after about a second, and give a base several files.
     let segment_bytes = if has_queues || has_streams || has_series { 8 << 10 } else { 32 << 10 };
     let listeners = SimListeners::default();
+    let has_placement = mode.placement || bug.is_some_and(InjectedBug::needs_placement);
+    let objects = has_placement.then(|| SimObjectStorage::new(seed, trace.clone(), bug));
     let sim = SimContext {
         seed,
+        objects,
         trace: trace.clone(),
         net,
         listeners,
@@ -177,13 +186,20 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         segment_bytes,
     };
     let mut rng = SimRng::for_component(seed, "world");
-    let cluster_size = if rng.one_in(3) { 5 } else { 3 };
+    let cluster_size = match has_placement {
+        true => rng.between(3, 7),
+        false if rng.one_in(3) => 5,
+        false => 3,
+    };
     let brokers = if mode.single_replica { 1 } else { cluster_size };
     let clients = crate::paused_runtime()?;
     let clients_started = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
     let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
     let mut nemesis = Nemesis::new(seed, brokers, bug, has_streams || has_series);
+    if has_placement {
+        nemesis.enable_placement();
+    }
     if has_series {
         nemesis.skews_us = client::series::SKEWS_US;
     }
@@ -202,6 +218,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         has_streams,
         has_series,
         observed_terms: BTreeSet::new(),
+        reassignments: BTreeSet::new(),
     };
     simulation.simulate(brokers)
 }
@@ -236,7 +253,11 @@ impl Simulation {
                 );
             }
         }
-        while self.has_streams && self.request(client::streams::set_up)?.is_none() {
+        // With more replicas, the others usually make up for the one that is deleted too early.
+        let replicas = (self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor)).then_some(1);
+        while self.has_streams
+            && self.request(|store| client::streams::set_up(store, replicas))?.is_none()
+        {
             if self.now_us() > BOOTSTRAP_US_MAX {
                 return Ok(self.report(vec!["a stream was not created in time".to_owned()]));
             }
@@ -314,11 +335,39 @@ impl Simulation {
         self.clients.block_on(async { tokio::time::sleep_until(until).await });
         if now_us.is_multiple_of(LEADER_POLL_US) {
             self.report_leaders();
+            self.observe_reassignments()?;
         }
         if self.sim.bug == Some(InjectedBug::RestoredBackup)
             && now_us.is_multiple_of(BACKUP_INTERVAL_US)
         {
             self.hosts.iter_mut().for_each(SimHost::back_up);
+        }
+        Ok(())
+    }
+
+    fn observe_reassignments(&mut self) -> std::io::Result<()> {
+        let view = self
+            .hosts
+            .iter()
+            .filter(|it| self.sim.objects.is_some() && !it.is_paused)
+            .find_map(SimHost::cluster);
+        for group in view.iter().flat_map(ClusterView::reassigning) {
+            let is_new =
+                self.reassignments.insert((group.group.clone(), group.target_replicas.clone()));
+            let partition = group.group.strip_prefix("partition ").and_then(|it| it.parse().ok());
+            if let Some(id) = partition
+                .filter(|_| is_new && self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor))
+            {
+                let is_source = |it: &&mut SimHost| {
+                    it.is_up()
+                        && group.voters.contains(&it.id)
+                        && !group.target_replicas.contains(&it.id)
+                };
+                self.hosts
+                    .iter_mut()
+                    .filter(is_source)
+                    .try_for_each(|host| host.delete_replica(id))?;
+            }
         }
         Ok(())
     }
@@ -431,6 +480,8 @@ impl Simulation {
             ("admin_changes", self.nemesis.admin.succeeded),
             ("faults", faults.total),
             ("elections", self.observed_terms.len() as u64),
+            ("reassignments", self.reassignments.len() as u64),
+            ("uploads", self.sim.objects.as_ref().map_or(0, SimObjectStorage::uploads)),
             ("snapshots", self.sim.net.stats().snapshots),
             ("messages", messages.sent),
             ("received", messages.received),

@@ -11,7 +11,7 @@ const STORE_LAYERS: [&[&str]; 10] = [
     &["partition"],
     &["read", "metadata"],
     &["queues", "quotas", "series"],
-    &["cluster", "retention"],
+    &["backup", "cluster", "retention"],
     &["store"],
     &["writer"],
     &["control", "history"],
@@ -35,6 +35,7 @@ fn libraries_are_confined_to_their_modules() {
     assert_confined("openraft::", "", &["crates/store/src/replication/"]);
     assert_confined("use tonic::", "", &["broker/src/peer/", "crates/jobs/src/workers/"]);
     assert_confined("axum::", "", &["crates/http/"]);
+    assert_confined("use object_store::", "", &["broker/src/object_storage.rs", "crates/jobs/"]);
 }
 
 /// A process that forks must have no threads. These collectors create their runtime after the fork, and so
@@ -57,7 +58,7 @@ fn the_log_has_no_runtime() {
 #[test]
 fn the_sql_engine_stays_in_its_own_workspace() {
     let lock = read("Cargo.lock");
-    for name in ["datafusion", "ballista", "object_store", "arrow"] {
+    for name in ["datafusion", "ballista", "arrow"] {
         assert!(!lock.contains(&format!("name = \"{name}")), "Cargo.lock has {name}");
     }
 }
@@ -91,7 +92,7 @@ fn only_the_authenticator_of_the_broker_creates_principals() {
 /// and checks its permissions.
 #[test]
 fn client_operations_require_a_principal() {
-    let allowed = "authenticate authenticator handle log_in redeem_join_token redeem_login_link addresses blocking_executor cluster_name \
+    let allowed = "under_replicated_partitions authenticate authenticator handle log_in redeem_join_token redeem_login_link addresses blocking_executor cluster_name \
                    default_partitions events fault is_removed open_partitions readiness_failures set_partitions_max \
                    shutdown_reason stats status stopping write_own_metrics write_paths";
     let files = production_files();

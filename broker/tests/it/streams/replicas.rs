@@ -46,11 +46,17 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
     wait_until_removed(&mut cluster, 3, &deleted);
 
     cluster.add(4);
-    wait_until("broker 4 votes in every group", || {
+    wait_until("broker 4 has its share of the replicas", || {
         let groups = cluster.view(4).map(|mut view| view["groups"].take()).unwrap_or_default();
         let groups = groups.as_array().map(Vec::as_slice).unwrap_or_default();
         // These are the metadata, and the partitions of `default`, `audit`, `state`, `series` and `kept`.
-        groups.len() == 8 && groups.iter().all(|group| group["voters"] == json!([1, 2, 3, 4]))
+        let count = |voters: usize| {
+            groups.iter().filter(|it| it["voters"].as_array().map(Vec::len) == Some(voters)).count()
+        };
+        let held = groups
+            .iter()
+            .filter(|it| it["voters"].as_array().is_some_and(|it| it.contains(&json!(4))));
+        (count(4), count(3), held.count()) == (4, 4, 7)
     });
     wait_until_removed(&mut cluster, 4, &deleted);
     let records = cluster.records(1);
@@ -58,10 +64,12 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
     assert_same(&cluster.records(3), &records);
     assert_same(&cluster.records(4), &records);
 
-    cluster.kill(2);
-    fs::remove_dir_all(partition_dir(&cluster.data_dir(2), kept[1])).expect("removed");
-    cluster.spawn(2);
-    cluster.process(2).expect_failure(&[&format!("partition_{}.log is missing", kept[1])]);
+    let held = |id: &u64| partition_dir(&cluster.data_dir(4), *id).exists();
+    let held = kept.iter().copied().find(held).expect("a replica of `kept`");
+    cluster.kill(4);
+    fs::remove_dir_all(partition_dir(&cluster.data_dir(4), held)).expect("removed");
+    cluster.spawn(4);
+    cluster.process(4).expect_failure(&[&format!("partition_{held}.log is missing")]);
 }
 
 #[test]

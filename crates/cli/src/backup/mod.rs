@@ -4,6 +4,7 @@
 //! brokers' directories below `--dir`, and the state files of the consumers ([`dirs`]). A broker that is
 //! not part of a cluster may run while it is copied ([`pack`]). A backup is checked before it is
 //! restored ([`unpack`]). Both commands report corrupt records and copy all others ([`integrity`]).
+//! With `--cluster`, the backup is read from the running brokers instead ([`cluster`]).
 //!
 //! The directory `spool/` holds the records that producers could not send yet. It is not part of the
 //! backup, and a restore does not change it. A producer sends these records as soon as a broker accepts
@@ -13,6 +14,7 @@
 //! the cluster. Users, their password hashes and the permissions of keys are in the metadata, and are restored.
 #![expect(clippy::disallowed_methods, reason = "copies and restores real directories")]
 
+mod cluster;
 mod dirs;
 mod integrity;
 mod pack;
@@ -28,6 +30,7 @@ use aklight_app::settings::state_dir;
 use aklight_auth::SECRET_FILE;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::findings::Findings;
+use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Format, OutputArgs};
 use aklight_common::clock::{Clock, SystemClock};
 use anyhow::{Context, bail};
@@ -51,10 +54,26 @@ pub struct BackupArgs {
     /// The file to write, a .tar.gz; an existing file is replaced; - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    /// Read all partitions from the running cluster at --brokers, instead of the directories in --dir. Such a backup can
+    /// be restored as a cluster of any size
+    #[arg(long)]
+    cluster: bool,
     #[command(flatten)]
     data: DataDirArgs,
     #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
     output: OutputArgs,
+}
+
+impl BackupArgs {
+    fn pack<W: Write>(&self, writer: W) -> anyhow::Result<(BackupSummary, W)> {
+        if self.cluster {
+            cluster::pack(&self.http, writer)
+        } else {
+            pack::pack(&self.data.dir, writer)
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -71,6 +90,8 @@ pub struct RestoreArgs {
     output: OutputArgs,
     #[command(flatten)]
     data: DataDirArgs,
+    #[command(flatten)]
+    target: cluster::TargetArgs,
 }
 
 #[derive(Debug, Args)]
@@ -92,19 +113,22 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         if io::stdout().is_terminal() {
             bail!("a backup is not text: write it to a file (aklight backup FILE), or into a pipe");
         }
-        pack::pack(dir, progress.wrap_write(BufWriter::new(io::stdout().lock())))?.0
+        args.pack(progress.wrap_write(BufWriter::new(io::stdout().lock())))?.0
     } else {
-        write_to_file(dir, &args.file, &progress)?
+        write_to_file(args, &progress)?
     };
     progress.finish_and_clear();
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let BackupSummary { logs, bytes } = summary;
     // Printed to standard error, because the backup may go to standard output.
-    anstream::eprintln!("{logs} logs of {} copied in {seconds:.1} s: {bytes} bytes", dir.display());
+    let source = if args.cluster { "the cluster".to_owned() } else { dir.display().to_string() };
+    anstream::eprintln!("{logs} logs of {source} copied in {seconds:.1} s: {bytes} bytes");
     anstream::eprintln!(
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
-    let report = integrity::inspect(dir, &dirs::broker_dirs(dir)?)
+    // The parts of a cluster are checked while they are read.
+    let brokers = if args.cluster { Vec::new() } else { dirs::broker_dirs(dir)? };
+    let report = integrity::inspect(dir, &brokers)
         .context("the backup was written, but a restore would refuse it")?;
     if args.output.output == Format::Json {
         let json = json!({ "logs": logs, "bytes": bytes, "seconds": seconds, "corruption": report.corruption.json() });
@@ -132,7 +156,8 @@ fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
 }
 
 /// Writes a backup to a file. The file has a temporary name until it is complete and synced to the disk.
-fn write_to_file(dir: &Path, path: &Path, progress: &ProgressBar) -> anyhow::Result<BackupSummary> {
+fn write_to_file(args: &BackupArgs, progress: &ProgressBar) -> anyhow::Result<BackupSummary> {
+    let path = &args.file;
     if path.is_dir() {
         bail!("{0} is a directory: name a file in it, as {0}/aklight.tar.gz", path.display());
     }
@@ -140,13 +165,12 @@ fn write_to_file(dir: &Path, path: &Path, progress: &ProgressBar) -> anyhow::Res
     temp_path.push(".unfinished");
     let write_error = || format!("{} cannot be written", path.display());
     let file = File::create(&temp_path).with_context(write_error)?;
-    let written = pack::pack(dir, progress.wrap_write(BufWriter::new(&file))).and_then(
-        |(summary, mut buffer)| {
+    let written =
+        args.pack(progress.wrap_write(BufWriter::new(&file))).and_then(|(summary, mut buffer)| {
             buffer.flush().and_then(|()| file.sync_all()).with_context(write_error)?;
             fs::rename(&temp_path, path).with_context(write_error)?;
             Ok(summary)
-        },
-    );
+        });
     if written.is_err() {
         // A failure to remove the unfinished file is ignored, because the error that stopped the backup is
         // reported instead.
@@ -172,9 +196,14 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         )?;
     }
     let progress = progress::start("{spinner} {bytes} read  {elapsed}", 0)?;
-    let RestoreSummary { report, restored_access } =
-        unpack::unpack(progress.wrap_read(file), dir, args.replace)?;
+    let RestoreSummary { report, restored_access, reduced_streams } =
+        unpack::unpack(progress.wrap_read(file), dir, args.replace, &args.target)?;
     progress.finish_and_clear();
+    for name in reduced_streams {
+        anstream::eprintln!(
+            "The stream {name} had more replicas than there are brokers now, and gets the default number."
+        );
+    }
     let (records, logs) = (report.records, report.logs);
     let mut out: Box<dyn Write> = Box::new(anstream::stdout());
     if args.output.output == Format::Json {

@@ -69,7 +69,7 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
         let broker_dir = dir.join(broker);
         if is_running(&broker_dir) && !read_identity(&broker_dir)?.peers.is_empty() {
             bail!(
-                "the broker in {} belongs to a cluster: stop all of its brokers before you copy their directories. A \
+                "the broker in {} belongs to a cluster: use --cluster, or stop all of its brokers before you copy their directories. A \
                  broker that is lost needs no backup, because the others send its records to a new one",
                 broker_dir.display()
             );

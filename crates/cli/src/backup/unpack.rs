@@ -12,12 +12,15 @@ use std::path::{Path, PathBuf};
 
 use aklight_cli_support::connect::is_listening;
 use aklight_log::{Disk, RealDisk};
+use aklight_store::backup::FIRST_PART;
 use aklight_store::data_dir;
+use aklight_store::data_dir::IDENTITY_FILE;
 use anyhow::{Context, bail};
 use flate2::read::GzDecoder;
 use nix::unistd::syncfs;
 use tar::Archive;
 
+use super::cluster::{self, TargetArgs};
 use super::dirs::{OFFSETS_DIR, broker_dirs, entry_names, read_identity};
 use super::integrity::{IntegrityReport, inspect, read_accounts, restored_access};
 
@@ -35,6 +38,8 @@ pub struct RestoreSummary {
     pub report: IntegrityReport,
     /// The credentials that the restore makes valid, each with the command that revokes it.
     pub restored_access: BTreeSet<String>,
+    /// The streams whose replication factor was higher than the number of brokers in the new cluster.
+    pub reduced_streams: Vec<String>,
 }
 
 /// Restores the backup into `dir`. If `replace` is set, the backup replaces the existing data.
@@ -43,7 +48,12 @@ pub struct RestoreSummary {
 /// When a broker runs in `dir`, when `dir` contains data and `replace` is not set, when the archive is corrupt or has
 /// another directory layout, or when it would replace data and a broker may not start from it. Nothing is changed in
 /// these cases.
-pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<RestoreSummary> {
+pub fn unpack(
+    file: impl Read,
+    dir: &Path,
+    replace: bool,
+    target: &TargetArgs,
+) -> anyhow::Result<RestoreSummary> {
     let write_error = || format!("{} cannot be written", dir.display());
     fs::create_dir_all(dir).with_context(write_error)?;
     let (staging, replaced) = (dir.join(STAGING_DIR), dir.join(REPLACED_DIR));
@@ -71,7 +81,7 @@ pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Rest
             dir.display()
         );
     }
-    let summary = unpack_to_staging(file, dir, &staging).and_then(|summary| {
+    let summary = unpack_to_staging(file, dir, &staging, target).and_then(|summary| {
         let new = broker_dirs(&staging)?;
         if !old.is_empty() && summary.report.has_corrupt_state {
             bail!(
@@ -106,25 +116,24 @@ fn unpack_to_staging(
     file: impl Read,
     dir: &Path,
     staging: &Path,
+    target: &TargetArgs,
 ) -> anyhow::Result<RestoreSummary> {
     if staging.exists() {
         fs::remove_dir_all(staging)
             .with_context(|| format!("{} cannot be removed", staging.display()))?;
     }
     fs::create_dir(staging).with_context(|| format!("{} cannot be created", staging.display()))?;
-    let mut archive = Archive::new(GzDecoder::new(file));
-    archive
-        .unpack(staging)
-        // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact
-        // copy of a corrupt log.
-        .and_then(|()| io::copy(&mut archive.into_inner(), &mut io::sink()))
+    let reduced_streams = extract(file, dir, staging, target)
         .context("the backup cannot be unpacked; nothing was changed")?;
     let brokers = broker_dirs(staging)?;
     if brokers.is_empty() {
         bail!("the file holds no records of a broker: name a file that `aklight backup` wrote");
     }
-    let mut summary =
-        RestoreSummary { report: inspect(staging, &brokers)?, restored_access: BTreeSet::new() };
+    let mut summary = RestoreSummary {
+        report: inspect(staging, &brokers)?,
+        restored_access: BTreeSet::new(),
+        reduced_streams,
+    };
     for broker in &brokers {
         let broker_dir = staging.join(broker);
         ensure_no_live_peers(&broker_dir)?;
@@ -141,6 +150,31 @@ fn unpack_to_staging(
     chown_like(dir, staging)?;
     syncfs(File::open(staging)?).context("the backup cannot be written to the disk")?;
     Ok(summary)
+}
+
+/// Writes the files of either kind of backup to `staging`. Returns [`RestoreSummary::reduced_streams`].
+fn extract(
+    file: impl Read,
+    dir: &Path,
+    staging: &Path,
+    target: &TargetArgs,
+) -> anyhow::Result<Vec<String>> {
+    let (mut archive, mut reduced_streams) = (Archive::new(GzDecoder::new(file)), Vec::new());
+    let mut entries = archive.entries()?.peekable();
+    if matches!(entries.peek(), Some(Ok(first)) if *first.path_bytes() == *FIRST_PART.as_bytes()) {
+        // `aklight serve` keeps its broker in a subdirectory.
+        let is_serve = !target.is_given() && !dir.join(IDENTITY_FILE).exists();
+        reduced_streams =
+            cluster::unpack(entries, &staging.join(if is_serve { "data" } else { "" }), target)?;
+    } else if target.is_given() {
+        bail!("it is a copy of directories, which keeps their brokers: omit --node-id and --peers");
+    } else {
+        entries.try_for_each(|entry| entry?.unpack_in(staging).map(drop))?;
+    }
+    // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact copy of a
+    // corrupt log.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    Ok(reduced_streams)
 }
 
 /// Refuses to restore a broker while another broker of its cluster is running.

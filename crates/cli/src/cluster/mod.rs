@@ -3,6 +3,7 @@
 //! All requests go to a broker over HTTP. Any broker can be used, because it forwards the requests that it cannot
 //! handle itself. [`status`] prints the state that a broker reports.
 
+mod decommission;
 mod status;
 
 use aklight_cli_support::http::AdminArgs;
@@ -35,7 +36,9 @@ enum ClusterCommand {
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Remove a broker from the cluster permanently; its id is never reused
+    /// Move all replicas away from a broker while showing the progress, and then remove it permanently
+    Decommission(decommission::DecommissionArgs),
+    /// Remove a broker from the cluster at once and permanently; its id is never reused
     Remove {
         /// The broker's id
         #[arg(value_name = "ID", value_parser = parse_broker_id)]
@@ -80,6 +83,7 @@ pub async fn run(args: &ClusterArgs) -> anyhow::Result<()> {
     let (path, request, common) = match &args.command {
         None => return status::run(&args.status).await,
         Some(ClusterCommand::Status(args)) => return status::run(args).await,
+        Some(ClusterCommand::Decommission(args)) => return decommission::run(args).await,
         Some(ClusterCommand::Add { broker, common }) => {
             ("/cluster/add", json!({ "id": broker.id, "peer": broker.peer }), common)
         }

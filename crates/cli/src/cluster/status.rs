@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use aklight_cli_support::cluster_view::{brokers_table, changes_since, groups_table};
+use aklight_cli_support::cluster_view::{
+    brokers_table, changes_since, groups_table, placement_summary,
+};
 use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
@@ -77,7 +79,7 @@ async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()
     }
 }
 
-async fn fetch_status(http: &mut HttpSession) -> anyhow::Result<(Value, ClusterView)> {
+pub(super) async fn fetch_status(http: &mut HttpSession) -> anyhow::Result<(Value, ClusterView)> {
     let value = http.get("/cluster").await?;
     let view = ClusterView::deserialize(&value)
         .context("the response is not a cluster status: does the broker have another version?")?;
@@ -89,5 +91,6 @@ fn print_tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {
         let header: Vec<&str> = header.iter().map(String::as_str).collect();
         output.table(&header, &rows, &Value::Null)?;
     }
+    placement_summary(view).iter().try_for_each(|line| output.line(line))?;
     Ok(())
 }

@@ -23,6 +23,7 @@ use aklight_client::{
 };
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::api::ClusterView;
 use aklight_protocol::wire::ErrorCode;
 use anyhow::Context;
 
@@ -79,6 +80,12 @@ pub async fn compare(
         compare_partition(readers, findings, &mut missing, &mut stats).await?;
     }
     report_missing(config, missing, findings).await;
+    match AdminClient::new(config.clone()).get::<ClusterView>("/cluster").await {
+        Ok(cluster) => {
+            cluster.describe_under_replicated().into_iter().for_each(|it| findings.add(it))
+        }
+        Err(error) => anstream::eprintln!("The number of replicas is not checked: {error}"),
+    }
     let mut clients: Vec<_> = clients.into_iter().map(|(client, _)| client).collect();
     stats.samples = compare_samples(&mut clients, findings).await?;
     for client in clients {

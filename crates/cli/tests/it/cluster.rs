@@ -97,7 +97,11 @@ fn the_status_is_shown_as_tables_and_as_json() {
         let shown = stdout_of(&[args, &[&flag]].concat());
         let lines: Vec<Vec<&str>> =
             shown.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[1], ["1", "broker1:7000", "alive", "voter", "-"], "{shown}");
+        assert_eq!(
+            lines[1],
+            ["1", "broker1:7000", "alive", "voter", "-", "0", "-", "-"],
+            "{shown}"
+        );
         assert_eq!(lines[5], ["metadata", "-", "3", "7", "93", "2", "1", "leader"], "{shown}");
         let json_output = stdout_of(&[args, &[&flag, "--output=json"]].concat());
         assert_eq!(serde_json::from_str::<Value>(&json_output).expect("json"), view(Some(3), 7));

@@ -112,7 +112,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     let changed = cli.json("stream set logs --retention=default --cleanup=compact,delete");
     assert_eq!(
         changed["settings"],
-        json!({ "cleanup": "compact,delete", "retention_bytes": 2_u64 << 30 })
+        json!({ "cleanup": "compact,delete", "replicas": 1, "retention_bytes": 2_u64 << 30 })
     );
     let shown = cli.text("stream show logs");
     assert!(shown.contains("\nretention 7 days (default)\nretention-size 2.0 GiB\n"), "{shown}");

@@ -80,10 +80,10 @@ async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem
     if !store.may_read_any(&alerts) {
         return Ok(());
     }
-    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(&alerts))).await;
-    let latest: Vec<_> = store.latest_yielding(&alerts).await?.into_iter().collect();
+    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(&alerts))).await?;
+    let latest: Vec<_> = store.latest(std::slice::from_ref(&alerts)).await?.into_iter().collect();
     let mut topics = Vec::new();
-    store.read_latest(&latest, &mut |_, _, record| {
+    store.blocking_read_latest(&latest, &mut |_, _, record| {
         let alert: Value = serde_json::from_slice(record.payload).unwrap_or_default();
         if alert["consumer"] == consumer && alert["state"] != "ok" {
             topics.push(record.topic.to_owned());

@@ -96,7 +96,7 @@ pub(crate) async fn handler(
     let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } = query;
     let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
     let read = context.read(patterns.clone(), move |store, cancelled| {
-        let mut latest = store.latest(&patterns)?;
+        let mut latest = store.blocking_latest(&patterns)?;
         let is_included = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         latest.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
         // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that have
@@ -125,7 +125,7 @@ pub(crate) async fn handler(
                     page.add(*index, None, record);
                 }
             };
-            store.read_latest(chunk, &mut add)?;
+            store.blocking_read_latest(chunk, &mut add)?;
         }
         let (mut list, mut records) =
             (RecordList::default(), page.into_json(matching, PayloadFormat::Json));

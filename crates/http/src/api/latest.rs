@@ -41,7 +41,7 @@ pub(crate) fn read_json(
     bytes_max: usize,
 ) -> Result<Vec<JsonRecord>, Problem> {
     let mut records = Vec::new();
-    store.read_latest(latest, &mut |_, _, record| {
+    store.blocking_read_latest(latest, &mut |_, _, record| {
         let payload = Some(record.payload)
             .filter(|it| it.len() <= bytes_max)
             .and_then(|it| serde_json::from_slice(it).ok());
@@ -61,9 +61,9 @@ pub(crate) async fn latest_json(
     patterns: &[&str],
 ) -> Result<Vec<JsonRecord>, Problem> {
     let (store, patterns) = (store.clone(), parse_patterns(patterns)?);
-    store.read_barrier(ReadScope::Patterns(&patterns)).await;
+    store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     let read = tokio::task::spawn_blocking(move || {
-        let mut records = read_json(&store, &store.latest(&patterns)?, usize::MAX)?;
+        let mut records = read_json(&store, &store.blocking_latest(&patterns)?, usize::MAX)?;
         records.sort_unstable_by(|a, b| a.topic.cmp(&b.topic));
         Ok(records)
     });

@@ -80,7 +80,7 @@ pub(crate) async fn handler(
         Problem::unavailable(format!("{STREAMS_MAX} streams are open already: try again later"))
     })?;
     conn.move_to_stream_pool();
-    store.read_barrier(ReadScope::Patterns(&patterns)).await;
+    store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     let ends = store.ends(&patterns);
     let commits = store.commits();
     let waiter = SseWaiter::new(store, &patterns, &ends, KEEPALIVE_INTERVAL);

@@ -110,7 +110,7 @@ impl ReadContext {
         F: FnOnce(&StoreHandle, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
     {
         let (state, store) = (&self.state, self.store.clone());
-        store.read_barrier(ReadScope::Patterns(&topics)).await;
+        store.read_barrier(ReadScope::Patterns(&topics)).await?;
         let permit = state.api.reads.acquire(store.principal().name()).await;
         // This future is dropped when the connection ends.
         let cancelled = CancellationToken::new();

@@ -79,6 +79,17 @@ fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         let text = if count == 1 { "responding".into() } else { format!("all {count} responding") };
         findings.push(Finding::ok("broker", text));
     }
+    findings.extend(cluster.describe_under_replicated().map(|text| {
+        Finding::problem(
+            "replicas",
+            format!("{text}: start the brokers that do not respond, or add a broker"),
+        )
+    }));
+    if let count @ 1.. = cluster.reassigning().count() {
+        let text =
+            format!("partitions are being moved: {count}; `aklight cluster` shows the progress");
+        findings.push(Finding::note("replicas", text));
+    }
     let remote = cluster.version.clone();
     findings.push(if remote == version {
         Finding::ok("version", remote)

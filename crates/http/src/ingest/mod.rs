@@ -57,7 +57,7 @@ impl Default for IngestState {
 async fn store(
     state: &SharedState,
     store: StoreHandle,
-    decode: impl FnOnce(&mut SampleBatch) -> Result<(), Problem> + Send + 'static,
+    decode: impl Fn(&mut SampleBatch) -> Result<(), Problem> + Send + 'static,
 ) -> Result<RejectedPoints, Problem> {
     let permit =
         timeout(QUEUE_TIMEOUT, state.ingest.permits.acquire(store.principal().name())).await;

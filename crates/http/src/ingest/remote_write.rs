@@ -7,7 +7,7 @@
 
 mod histogram;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use aklight_common::labels::NAME;
 use aklight_common::series::{LABELS_BYTES_MAX, MetricType, SeriesError, family_names};
@@ -18,6 +18,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use histogram::WireHistogram;
+use parking_lot::Mutex;
 use prost::Message;
 
 use super::{DECODED_BYTES_MAX, check_size, decode, next_field, too_large};
@@ -89,13 +90,13 @@ pub(crate) async fn write(
             return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         }
     };
-    let written = Arc::new(OnceLock::new());
+    let written = Arc::new(Mutex::default());
     let counts = written.clone();
     let add = move |batch: &mut SampleBatch| {
-        add_samples(&body, is_version_2, batch).map(|it| _ = counts.set(it))
+        add_samples(&body, is_version_2, batch).map(|it| *counts.lock() = it)
     };
     let rejections = super::store(&state, store, add).await?;
-    let [samples, histograms] = written.get().copied().unwrap_or_default();
+    let [samples, histograms] = *written.lock();
     let headers = [
         ("x-prometheus-remote-write-samples-written", samples),
         ("x-prometheus-remote-write-histograms-written", histograms),

@@ -49,7 +49,7 @@ pub(super) fn collect(
     // Topics that the principal may not read are skipped without an error. So a principal that may read only the
     // samples gets them without the labels from `info/`.
     let find = |pattern| match readable_pattern(&acl, pattern) {
-        Some(pattern) => store.latest(&[pattern]),
+        Some(pattern) => store.blocking_latest(&[pattern]),
         None => Ok(Vec::new()),
     };
     // A topic exists as long as the log holds any of its records. So `find` also returns topics of containers that were
@@ -79,7 +79,7 @@ pub(super) fn collect(
             forgotten.insert(producer.to_owned(), record.time_us);
         }
     };
-    store.read_latest(&selected, &mut visit)?;
+    store.blocking_read_latest(&selected, &mut visit)?;
     if bytes > PAYLOADS_BYTES_MAX {
         return Err(StoreError::Unavailable(format!(
             "the newest records of the containers have over {} MiB: scrape with a key that may read fewer of them",

@@ -58,15 +58,20 @@ pub(super) fn collect(
     let acl = store.principal().acl()?;
     let mut has_jobs = false;
     if let Some(pattern) = readable_pattern(&acl, &format!("{STATUS}/+")) {
-        let statuses = store.latest(&[pattern])?;
+        let statuses = store.blocking_latest(&[pattern])?;
         has_jobs = !statuses.is_empty();
-        store.read_latest(&statuses, &mut |_, _, record: &Record<'_>| add_job(snapshot, record))?;
+        store.blocking_read_latest(&statuses, &mut |_, _, record: &Record<'_>| {
+            add_job(snapshot, record)
+        })?;
     }
     if let Some(pattern) = readable_pattern(&acl, SERVER) {
         let mut lease = None;
-        store.read_latest(&store.latest(&[pattern])?, &mut |_, _, record: &Record<'_>| {
-            lease = serde_json::from_slice::<JobsServerLease>(record.payload).ok();
-        })?;
+        store.blocking_read_latest(
+            &store.blocking_latest(&[pattern])?,
+            &mut |_, _, record: &Record<'_>| {
+                lease = serde_json::from_slice::<JobsServerLease>(record.payload).ok();
+            },
+        )?;
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
             add_server(snapshot, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));

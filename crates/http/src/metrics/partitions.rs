@@ -16,6 +16,14 @@ const LAG: Family = (
     "aklight_replica_lag_entries",
     "Entries that a follower lacks, in the partitions that this broker leads.",
 );
+const UNDER_REPLICATED: Family = (
+    "aklight_under_replicated_partitions",
+    "Partitions of the cluster that have fewer replicas on live brokers than their replication factor.",
+);
+const REASSIGNING: Family =
+    ("aklight_reassigning_partitions", "Partitions of the cluster whose replicas are being moved.");
+const REMOTE: Family =
+    ("aklight_partition_remote_bytes", "Size of the partition's records in the object store.");
 const BYTES: Family = ("aklight_log_size_bytes", "Size of the logs of all partitions on disk.");
 
 const QUOTA: Family = (
@@ -27,7 +35,14 @@ const QUOTA: Family = (
 pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
     let (me, mut lags) =
         (store.broker_and_leader().0.get(), std::collections::BTreeMap::<_, u64>::new());
-    for group in store.cluster().groups.iter().filter(|group| group.leader == Some(me)) {
+    let cluster = store.cluster();
+    snapshot.add(
+        UNDER_REPLICATED,
+        &Labels::default(),
+        Some(cluster.under_replicated().count() as f64),
+    );
+    snapshot.add(REASSIGNING, &Labels::default(), Some(cluster.reassigning().count() as f64));
+    for group in cluster.groups.iter().filter(|group| group.leader == Some(me)) {
         group
             .replicas
             .iter()
@@ -47,9 +62,9 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
     snapshot.add(
         BYTES,
         &Labels::default(),
-        Some(store.partitions().iter().map(|it| it.bytes).sum::<u64>() as f64),
+        Some(store.local_partitions().iter().map(|it| it.bytes).sum::<u64>() as f64),
     );
-    for partition in store.partitions() {
+    for partition in store.local_partitions() {
         // A partition stays open for a moment after its stream was deleted.
         let Some(stream) = store.stream_name(partition.id) else { continue };
         let id = ("partition", partition.id.to_string());
@@ -57,6 +72,11 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
         snapshot.add(END, &labels, Some(partition.end.0 as f64));
         snapshot.add(START, &labels, Some(partition.start.0 as f64));
         snapshot.add(SIZE, &labels, Some(partition.bytes as f64));
+        snapshot.add(
+            REMOTE,
+            &labels,
+            (partition.remote_bytes > 0).then_some(partition.remote_bytes as f64),
+        );
         snapshot.add(INFO, &Labels::new([id, ("stream", stream)]), Some(1.0));
     }
 }

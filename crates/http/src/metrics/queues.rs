@@ -58,10 +58,11 @@ pub(super) fn collect(
         snapshot.add(DEAD_LETTERS, &Labels::new([("queue", name.as_str())]), Some(count as f64));
     }
     if let Some(pattern) = readable_pattern(&store.principal().acl()?, REPORTS_PATTERN) {
-        let mut reports = store.latest(&[pattern])?;
+        let mut reports = store.blocking_latest(&[pattern])?;
         reports.retain(|newest| newest.time_us / 1000 + REPORT_TTL_MS > now_ms);
-        store
-            .read_latest(&reports, &mut |_, _, record: &Record<'_>| add_worker(snapshot, record))?;
+        store.blocking_read_latest(&reports, &mut |_, _, record: &Record<'_>| {
+            add_worker(snapshot, record)
+        })?;
     }
     Ok(())
 }

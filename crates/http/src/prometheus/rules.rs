@@ -75,7 +75,7 @@ fn latest<T: DeserializeOwned>(
     if let Some(pattern) =
         readable_pattern(&store.principal().acl().map_err(StoreError::from)?, pattern)
     {
-        store.read_latest(&store.latest(&[pattern])?, &mut |_, _, record| {
+        store.blocking_read_latest(&store.blocking_latest(&[pattern])?, &mut |_, _, record| {
             if let Some(payload) = serde_json::from_slice(record.payload)
                 .ok()
                 .filter(|it| record.time_us >= from_us && filter(it))

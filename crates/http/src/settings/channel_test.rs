@@ -96,7 +96,7 @@ pub(crate) async fn handler(
     let consumers = wait_until_applied(&store, &channel).await?;
     let (patterns, mut subscriptions) =
         (parse_patterns(&["deliveries/#"])?, SubscriptionSet::default());
-    store.read_barrier(ReadScope::Patterns(&patterns)).await;
+    store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns));
     actions::write(&store, json!({ "action": "test", "rule": "+", "channel": channel })).await?;
     let (deadline, mut deliveries) =

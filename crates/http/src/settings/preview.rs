@@ -136,7 +136,7 @@ impl PreviewRun {
     ) -> Result<(), Problem> {
         let (query, to) = (Query::parse(expr)?, self.response.to);
         let first_day_ms =
-            reader.days().first().map_or(to, |day| day.max(&0).cast_unsigned() * 86_400_000);
+            reader.days()?.first().map_or(to, |day| day.max(&0).cast_unsigned() * 86_400_000);
         let mut start_ms = self.response.from.max(first_day_ms).next_multiple_of(step_ms);
         while start_ms <= to {
             if Instant::now() >= self.deadline {

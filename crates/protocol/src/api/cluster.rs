@@ -28,6 +28,31 @@ pub struct ClusterView {
     pub groups: Vec<RaftGroupView>,
 }
 
+impl ClusterView {
+    /// Returns the partitions that lack a replica.
+    pub fn under_replicated(&self) -> impl Iterator<Item = &RaftGroupView> {
+        self.groups.iter().filter(|group| group.under_replicated && group.group != "metadata")
+    }
+
+    /// Returns the partitions whose replicas are being moved.
+    pub fn reassigning(&self) -> impl Iterator<Item = &RaftGroupView> {
+        self.groups.iter().filter(|group| group.reassignment_percent.is_some())
+    }
+
+    /// Names the partitions that lack a replica in a sentence, if there are any.
+    #[must_use]
+    pub fn describe_under_replicated(&self) -> Option<String> {
+        let mut groups = self.under_replicated();
+        let first = groups.next()?;
+        let stream =
+            first.stream.as_ref().map(|name| format!(" of the stream {name}")).unwrap_or_default();
+        Some(match groups.count() {
+            0 => format!("{}{stream} is under-replicated", first.group),
+            count => format!("{}{stream} and {count} more are under-replicated", first.group),
+        })
+    }
+}
+
 /// A broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -45,6 +70,10 @@ pub struct BrokerView {
     pub state: BrokerState,
     /// Whether the broker votes in the Raft group of the metadata.
     pub voter: bool,
+    /// The broker's `--rack`; empty if it has none.
+    pub rack: String,
+    /// Whether the broker's replicas are being moved to other brokers, after which it is removed.
+    pub decommissioning: bool,
     /// The size of the broker's records on disk in bytes, if the broker has reported it.
     pub disk_bytes: Option<u64>,
     /// The fault that a test injected into the broker. Null if the broker has no fault or does not reply.
@@ -100,6 +129,14 @@ pub struct RaftGroupView {
     pub voters: Vec<u64>,
     /// The brokers that receive all entries but do not vote.
     pub learners: Vec<u64>,
+    /// Whether fewer complete replicas are on live brokers than the replication factor requires.
+    pub under_replicated: bool,
+    /// The brokers that have the replicas when the current reassignment is complete; empty if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub target_replicas: Vec<u64>,
+    /// How much of the partition the new replicas of a reassignment have received, in percent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reassignment_percent: Option<u8>,
     /// The index of the last committed entry.
     pub committed: Option<u64>,
     /// The log start offset.

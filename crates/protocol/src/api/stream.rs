@@ -68,6 +68,9 @@ impl std::str::FromStr for CleanupPolicy {
 pub struct StreamSettings {
     /// Which records are removed.
     pub cleanup: CleanupPolicy,
+    /// The replication factor. The default is 3, or the number of brokers if that is lower.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
     /// How long records are kept, in milliseconds; 0 for no limit. The default is the broker's `--retention`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
@@ -75,6 +78,10 @@ pub struct StreamSettings {
     /// otherwise the broker's `--retention-size`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_bytes: Option<u64>,
+    /// How many bytes each partition keeps on the local disk before its oldest records move to the object store; 0 to
+    /// keep all of them. The default is the broker's `--local-retention-size` if it has an object store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_retention_bytes: Option<u64>,
     /// The maximum size of a segment, in bytes. The broker's `--segment-size` is the default and an upper bound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub segment_bytes: Option<u64>,
@@ -104,7 +111,7 @@ pub struct NewStream {
     /// The number of partitions. The default is 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partitions: Option<u32>,
-    /// The minimum number of replicas. Every broker has a replica.
+    /// The replication factor. It takes precedence over that in `settings`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u32>,
     /// MQTT messages are partitioned by this many leading levels of their topic. With the default, 0, they all go to
@@ -142,7 +149,7 @@ pub struct StreamView {
 }
 
 /// A partition of a stream, as one broker sees it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct StreamPartitionView {
@@ -154,6 +161,10 @@ pub struct StreamPartitionView {
     pub start: u64,
     /// The high watermark.
     pub end: u64,
-    /// The disk space that this broker's replica takes, in bytes.
+    /// The disk space that one replica takes, in bytes.
     pub bytes: u64,
+    /// The size of the partition's records in the object store, in bytes.
+    pub remote_bytes: u64,
+    /// The brokers that have a complete replica.
+    pub replicas: Vec<u64>,
 }

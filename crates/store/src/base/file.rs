@@ -12,9 +12,11 @@
 //!
 //! A file is named after its first offset and the checksum of all its bytes. So a replica that already has a file of a
 //! snapshot need not fetch it.
+//!
+//! With tiered storage, the whole file is an object, and the local file has only its end, from the footer on.
 
 use std::collections::BTreeMap;
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, Write};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,8 +25,10 @@ use aklight_common::record::{PART_BYTES, Record, RecordBatchBuilder, Records};
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::disk::{read_exact_at, remove_if_exists, write_all_at};
 use aklight_log::{Batch, BatchKind, Disk, DiskFile};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::RemoteDir;
 use crate::replication::{BASE_FILE_SUFFIX, PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SnapshotFile};
 
 const MAGIC: [u8; 4] = *b"AKS1";
@@ -32,14 +36,24 @@ const MAGIC: [u8; 4] = *b"AKS1";
 /// The size of the footer's length and the magic number, in bytes.
 const TRAILER_BYTES: u64 = 8;
 
+/// The size of the blocks of an object, in bytes. Each block takes 40 bytes of memory, so a terabyte takes 160 MB.
+const OBJECT_BLOCK_BYTES: usize = 256 << 10;
+
 /// The directory that holds the files of a base, which is that of the partition's log.
 #[derive(Clone)]
 pub struct BaseDir {
     pub disk: Arc<dyn Disk>,
     pub path: PathBuf,
+    /// Where the records of the files with an [`ObjectMeta`] are.
+    pub remote: RemoteDir,
 }
 
 impl BaseDir {
+    /// Returns a directory without access to an object store.
+    pub fn local(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+        Self { disk, path, remote: RemoteDir::default() }
+    }
+
     /// Whether there is a file of a base that is not in `files`.
     pub fn has_unused(&self, files: &[Arc<BaseFile>]) -> bool {
         let names = self.disk.list(&self.path).unwrap_or_default();
@@ -68,9 +82,44 @@ pub struct StoredFile {
     pub bytes: u64,
     /// The CRC-32C of the whole file.
     pub crc: u32,
+    /// The object that has the records, if the local file has only the footer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object: Option<ObjectMeta>,
+}
+
+/// Describes an object with records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectMeta {
+    /// The term of the leader that uploaded it.
+    pub term: u64,
+    pub bytes: u64,
+    /// The CRC-32C of the whole object.
+    pub crc: u32,
+}
+
+impl ObjectMeta {
+    /// Returns the name of the object whose first record has the offset `first`.
+    pub fn name(&self, first: u64) -> String {
+        format!("{first:020}-{}-{:08x}{BASE_FILE_SUFFIX}", self.term, self.crc)
+    }
+
+    /// Returns the term in the name of an object with records.
+    pub fn term_of(name: &str) -> Option<u64> {
+        name.strip_suffix(BASE_FILE_SUFFIX)?.split('-').nth(1)?.parse().ok()
+    }
 }
 
 impl StoredFile {
+    /// Returns the description that the file has if it is stored locally with all its records.
+    pub fn localized(self) -> Self {
+        self.object.map_or(self, |it| Self { bytes: it.bytes, crc: it.crc, object: None, ..self })
+    }
+
+    /// Returns the name of the object that has the records, if they are not in the local file.
+    pub fn object_name(&self) -> Option<String> {
+        self.object.map(|object| object.name(self.first))
+    }
+
     fn name(&self) -> String {
         format!("{:020}-{:08x}{BASE_FILE_SUFFIX}", self.first, self.crc)
     }
@@ -123,13 +172,15 @@ pub struct BaseReadError {
     pub resume: Offset,
     /// Whether the file is intact, and says that the records were lost before it was written.
     pub is_recorded_loss: bool,
+    /// Whether the records are in the object store, and the local file is intact.
+    pub is_remote: bool,
     pub cause: io::Error,
 }
 
 impl BaseReadError {
     /// Whether the file is corrupt or missing. Other errors may be temporary.
     pub fn is_corruption(&self) -> bool {
-        is_corruption(self.cause.kind())
+        !self.is_remote && is_corruption(self.cause.kind())
     }
 }
 
@@ -153,7 +204,8 @@ impl BaseFile {
         let open = |name: String| {
             let file = dir.disk.open_read(&dir.path.join(name))?;
             let footer = read_footer(&*file, stored.bytes)?;
-            io::Result::Ok((file, footer))
+            let object = stored.object.map(|it| dir.remote.open(&it.name(stored.first), it.bytes));
+            io::Result::Ok((object.unwrap_or(file), footer))
         };
         // A quarantined file is still used if it could not be repaired, because most of its blocks are intact.
         let quarantined = |error| open(stored.name() + QUARANTINE_SUFFIX).map_err(|_| error);
@@ -161,6 +213,34 @@ impl BaseFile {
             Ok((file, footer)) => Self { stored, file: Ok(file), footer },
             Err(error) => Self { stored, file: Err(error), footer: FileFooter::default() },
         }
+    }
+
+    /// Creates the local file of an object from its `footer`, which [`Self::download_footer`] has returned.
+    pub fn create_remote(
+        dir: &BaseDir,
+        stored: StoredFile,
+        footer: &[u8],
+    ) -> io::Result<Arc<Self>> {
+        let mut file = PartialFile::new(dir.clone());
+        file.write_all(footer)?;
+        file.rename(stored)?;
+        let opened = Self::open(dir, stored);
+        match opened.file {
+            Ok(_) => Ok(Arc::new(opened)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads the content of the local file from the end of its object.
+    pub fn download_footer(dir: &BaseDir, stored: StoredFile) -> io::Result<Bytes> {
+        let object = stored.object.ok_or_else(|| invalid_data("the file has no object"))?;
+        let name = object.name(stored.first);
+        let footer =
+            dir.remote.get(&name, object.bytes.saturating_sub(stored.bytes)..object.bytes)?;
+        let is_intact = crc32c::crc32c(&footer) == stored.crc;
+        is_intact
+            .then_some(footer)
+            .ok_or_else(|| invalid_data(format!("the object {name} has a corrupt footer")))
     }
 
     /// Whether the file exists under its own name, and has a valid footer.
@@ -207,6 +287,7 @@ impl BaseFile {
             file: self.stored.to_snapshot_file(),
             resume: Offset(resume),
             is_recorded_loss: false,
+            is_remote: self.stored.object.is_some() && self.file.is_ok(),
             cause,
         };
         let copy = |cause: &io::Error| io::Error::new(cause.kind(), cause.to_string());
@@ -220,6 +301,9 @@ impl BaseFile {
                 }
                 Err(cause) if batches.is_empty() => {
                     let is_recorded_loss = block.bytes == 0;
+                    if self.stored.object.is_some() && cause.kind() == io::ErrorKind::InvalidData {
+                        file.evict_cache();
+                    }
                     return Err(BaseReadError { is_recorded_loss, ..error(block.end, cause) });
                 }
                 Err(_) => break,
@@ -229,6 +313,10 @@ impl BaseFile {
             }
         }
         Ok(batches)
+    }
+
+    pub(super) fn has_record_since(&self, from: Offset, time_us: u64) -> bool {
+        self.blocks_from(from).any(|block| block.last_time_us >= time_us)
     }
 
     pub(super) fn offset_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
@@ -300,11 +388,63 @@ fn read_block(
     Ok(batches)
 }
 
-/// Writes a new file of a base. The file is created with the first block, so that no disk space is needed if no record
-/// survives.
-pub struct BaseFileWriter {
+/// A new file of a base. It is created with the first write, so that no disk space is needed if no record survives.
+pub struct PartialFile {
     dir: BaseDir,
     file: Option<Arc<dyn DiskFile>>,
+    bytes: u64,
+}
+
+impl PartialFile {
+    const fn new(dir: BaseDir) -> Self {
+        Self { dir, file: None, bytes: 0 }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.dir.path.join(format!("new{PARTIAL_SUFFIX}"))
+    }
+
+    /// Makes the file durable under its final name.
+    fn rename(mut self, stored: StoredFile) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.file.clone().ok_or_else(|| invalid_data("the file is empty"))?;
+        file.sync()?;
+        self.dir.disk.rename(&self.path(), &self.dir.path.join(stored.name()))?;
+        self.dir.disk.sync_dir(&self.dir.path)?;
+        self.file = None;
+        Ok(file)
+    }
+}
+
+impl Write for PartialFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let file = match &self.file {
+            Some(file) => file,
+            None => self.file.insert(self.dir.disk.create(&self.path())?),
+        };
+        write_all_at(&**file, &mut [IoSlice::new(bytes)], self.bytes)?;
+        self.bytes += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for PartialFile {
+    /// Removes an unfinished file, which may take the last free space of the disk.
+    fn drop(&mut self) {
+        if self.file.is_some() {
+            let _ = self.dir.disk.remove(&self.path());
+        }
+    }
+}
+
+/// Writes a new file of a base: to the disk, or to memory if it is to be uploaded.
+pub struct BaseFileWriter<W = PartialFile> {
+    output: W,
+    /// The size at which a block ends, before compression.
+    block_bytes: usize,
     bytes: u64,
     crc: u32,
     footer: FileFooter,
@@ -316,12 +456,12 @@ pub struct BaseFileWriter {
     last_time_us: u64,
 }
 
-impl BaseFileWriter {
-    pub fn new(dir: BaseDir) -> Self {
+impl<W: Write> BaseFileWriter<W> {
+    fn with_output(output: W, block_bytes: usize) -> Self {
         let (footer, header, block) = Default::default();
         Self {
-            dir,
-            file: None,
+            output,
+            block_bytes,
             bytes: 0,
             crc: 0,
             footer,
@@ -341,7 +481,7 @@ impl BaseFileWriter {
     /// Adds a record. Offsets must increase.
     pub fn push(&mut self, offset: Offset, record: &Record<'_>) -> io::Result<()> {
         // The encoding of records cannot express a time that goes back.
-        if self.block.len() >= PART_BYTES || record.time_us < self.last_time_us {
+        if self.block.len() >= self.block_bytes || record.time_us < self.last_time_us {
             self.finish_block()?;
         }
         if self.block.is_empty() {
@@ -392,52 +532,56 @@ impl BaseFileWriter {
     /// Writes a frame, and returns its size.
     fn write_frame(&mut self, content: &[u8]) -> io::Result<u64> {
         let compressed = lz4_flex::compress_prepend_size(content);
-        self.write([&crc32c::crc32c(&compressed).to_le_bytes(), &compressed])
+        self.write(&[&crc32c::crc32c(&compressed).to_le_bytes()[..], &compressed].concat())
     }
 
-    fn partial_path(&self) -> PathBuf {
-        self.dir.path.join(format!("new{PARTIAL_SUFFIX}"))
+    fn write(&mut self, bytes: &[u8]) -> io::Result<u64> {
+        self.output.write_all(bytes)?;
+        self.crc = crc32c::crc32c_append(self.crc, bytes);
+        self.bytes += bytes.len() as u64;
+        Ok(bytes.len() as u64)
     }
 
-    fn write(&mut self, parts: [&[u8]; 2]) -> io::Result<u64> {
-        let file = match &self.file {
-            Some(file) => file,
-            None => self.file.insert(self.dir.disk.create(&self.partial_path())?),
-        };
-        write_all_at(&**file, &mut parts.map(IoSlice::new), self.bytes)?;
-        self.crc = parts.iter().fold(self.crc, |crc, part| crc32c::crc32c_append(crc, part));
-        let bytes = parts.iter().map(|part| part.len() as u64).sum();
-        self.bytes += bytes;
-        Ok(bytes)
+    /// Ends the file. Returns its description and the position of the footer, or `None` if nothing was added.
+    fn write_footer(&mut self) -> io::Result<Option<(StoredFile, u64)>> {
+        self.finish_block()?;
+        let Some(first) = self.footer.blocks.first().map(|it| it.first) else { return Ok(None) };
+        let (footer, position) =
+            (postcard::to_allocvec(&self.footer).map_err(io::Error::other)?, self.bytes);
+        let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
+        self.write(&[length.to_le_bytes(), MAGIC].concat())?;
+        let Self { end, bytes, crc, .. } = *self;
+        Ok(Some((StoredFile { first, end, bytes, crc, object: None }, position)))
+    }
+}
+
+impl BaseFileWriter {
+    pub fn new(dir: BaseDir) -> Self {
+        Self::with_output(PartialFile::new(dir), PART_BYTES)
     }
 
     /// Makes the file durable under its final name. Returns `None` if nothing was added.
     pub fn finish(mut self) -> io::Result<Option<Arc<BaseFile>>> {
-        self.finish_block()?;
-        let Some(first) = self.footer.blocks.first().map(|it| it.first) else { return Ok(None) };
-        let footer = postcard::to_allocvec(&self.footer).map_err(io::Error::other)?;
-        let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
-        self.write([&length.to_le_bytes(), &MAGIC])?;
-        let file = self.file.clone().expect("the write has created it");
-        file.sync()?;
-        let stored = StoredFile { first, end: self.end, bytes: self.bytes, crc: self.crc };
-        self.dir.disk.rename(&self.partial_path(), &self.dir.path.join(stored.name()))?;
-        self.dir.disk.sync_dir(&self.dir.path)?;
-        self.file = None;
-        Ok(Some(Arc::new(BaseFile {
-            stored,
-            file: Ok(file),
-            footer: std::mem::take(&mut self.footer),
-        })))
+        let Some((stored, _)) = self.write_footer()? else { return Ok(None) };
+        let file = Ok(self.output.rename(stored)?);
+        Ok(Some(Arc::new(BaseFile { stored, file, footer: self.footer })))
     }
 }
 
-impl Drop for BaseFileWriter {
-    /// Removes an unfinished file, which may take the last free space of the disk.
-    fn drop(&mut self) {
-        if self.file.is_some() {
-            let _ = self.dir.disk.remove(&self.partial_path());
-        }
+impl BaseFileWriter<Vec<u8>> {
+    pub fn for_object() -> Self {
+        Self::with_output(Vec::new(), OBJECT_BLOCK_BYTES)
+    }
+
+    /// Uploads and verifies the object, as the leader in `term`. Returns the description of its local file, or `None` if
+    /// nothing was added.
+    pub fn upload(mut self, dir: &RemoteDir, term: u64) -> io::Result<Option<StoredFile>> {
+        let Some((whole, position)) = self.write_footer()? else { return Ok(None) };
+        let object = ObjectMeta { term, bytes: whole.bytes, crc: whole.crc };
+        dir.upload(&object.name(whole.first), &mut &self.output[..], object.bytes, object.crc)?;
+        let footer = &self.output[position as usize..];
+        let (bytes, crc) = (footer.len() as u64, crc32c::crc32c(footer));
+        Ok(Some(StoredFile { bytes, crc, object: Some(object), ..whole }))
     }
 }
 
@@ -449,7 +593,7 @@ mod tests {
 
     /// Writes every third offset and runs of ten, in several blocks. The clock goes back once.
     fn write_file() -> (BaseDir, StoredFile, Vec<(u64, u64)>) {
-        let dir = BaseDir { disk: Arc::new(MemoryDisk::new()), path: "/p".into() };
+        let dir = BaseDir::local(Arc::new(MemoryDisk::new()), "/p".into());
         dir.disk.create_dir_all(&dir.path).expect("created");
         let offsets = (5..9000).filter(|offset| offset % 3 == 0 || offset % 100 < 10);
         let written: Vec<_> = offsets.map(|offset| (offset, 1000 + offset % 8000)).collect();

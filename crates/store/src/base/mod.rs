@@ -15,12 +15,16 @@
 //! and the newest records of state topics.
 
 mod file;
+mod remote;
 
 use std::sync::Arc;
 
 use aklight_common::Offset;
 use aklight_log::Batch;
-pub use file::{BaseDir, BaseFile, BaseFileWriter, BaseReadError, StoredFile, TopicSummary};
+pub use file::{
+    BaseDir, BaseFile, BaseFileWriter, BaseReadError, ObjectMeta, StoredFile, TopicSummary,
+};
+pub use remote::{ObjectStorage, RemoteDir, RemoteStorage, UNAVAILABLE};
 use serde::{Deserialize, Serialize};
 
 /// The offsets that describe a base.
@@ -84,6 +88,24 @@ impl PartitionBase {
     /// Returns the disk space of all files, in bytes.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.stored.bytes).sum()
+    }
+
+    /// Returns the size of the objects that have records of the base, in bytes.
+    pub fn remote_bytes(&self) -> u64 {
+        self.files.iter().filter_map(|file| file.stored.object).map(|object| object.bytes).sum()
+    }
+
+    /// Rounds an offset down to the start of the object that it lies in, if it lies in one.
+    pub fn object_boundary(&self, offset: Offset) -> Offset {
+        let file = self.files_from(offset).next().filter(|file| file.stored.object.is_some());
+        file.map_or(offset, |file| offset.min(Offset(file.stored.first)))
+    }
+
+    /// Returns the start of the object that has the first record at or after `from` with at least this time, if that record
+    /// is in an object. Makes no request.
+    pub fn object_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
+        let file = self.files_from(from).find(|file| file.has_record_since(from, time_us))?;
+        file.stored.object.map(|_| from.max(Offset(file.stored.first)))
     }
 
     fn files_from(&self, from: Offset) -> impl Iterator<Item = &Arc<BaseFile>> {

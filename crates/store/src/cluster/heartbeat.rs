@@ -23,7 +23,7 @@ use super::faults::{FaultInjector, InjectedFault};
 use super::messages::from_json;
 use crate::events::EventLog;
 use crate::metadata::{FORMAT_STREAMS, FORMAT_VERSION, MetadataStore};
-use crate::partition::Partitions;
+use crate::partition::{PartitionState, Partitions};
 use crate::replication::{GroupId, PeerError, Peers, RaftGroup, Role, RpcKind};
 use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
 
@@ -139,6 +139,16 @@ pub struct GroupStatus {
     /// The reason why the broker's replica of the log accepts no more writes; `None` if it accepts them.
     #[serde(default)]
     pub failed: Option<String>,
+    /// Whether the partition has a topic that does not begin with `$`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_client_topics: bool,
+    /// The size of the partition's records in the object store, in bytes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub remote_bytes: u64,
+}
+
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// The last status that was received from a broker.
@@ -164,6 +174,8 @@ pub struct FailureDetector {
     pub events: Arc<EventLog>,
     pub timestamps: Arc<TimestampGenerator>,
     pub heartbeats: Mutex<BTreeMap<BrokerId, LastHeartbeat>>,
+    /// When this broker first noticed each broker from which it has had no heartbeat.
+    pub first_missed: Mutex<BTreeMap<BrokerId, Instant>>,
 }
 
 impl FailureDetector {
@@ -179,7 +191,9 @@ impl FailureDetector {
             partitions.iter().filter(|it| predicate(it.group())).map(|partition| GroupStatus {
                 start: partition.start().0,
                 end: partition.end().0,
-                bytes: partition.bytes(),
+                bytes: partition.bytes() + partition.series().tsdb.stats().local_block_bytes,
+                remote_bytes: partition.base().remote_bytes(),
+                has_client_topics: partition.topics.has_client_topics(),
                 ..group_status(partition.group(), self.peers.me())
             });
         BrokerStatus {
@@ -216,26 +230,64 @@ impl FailureDetector {
             .then(|| now.duration_since(last.alive_since))
     }
 
+    /// Returns for how long a broker has not replied. After this broker's start, the time counts from the first call.
+    pub fn dead_for(&self, broker: BrokerId) -> Option<Duration> {
+        let last = self.heartbeats.lock().get(&broker).map(|last| last.received_at);
+        let since = || {
+            last.unwrap_or_else(|| {
+                *self.first_missed.lock().entry(broker).or_insert_with(Instant::now)
+            })
+        };
+        (!self.is_alive(broker)).then(|| since().elapsed())
+    }
+
     /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
     /// broker's own view of the group.
     pub fn group(&self, id: GroupId) -> GroupStatus {
-        let local = self.status_of(|group| group.id() == id).group(id.number()).cloned();
-        let reported =
-            self.live_heartbeats().filter_map(|last| last.status.group(id.number()).cloned());
-        latest_leader_status(local.unwrap_or_default(), reported)
+        let statuses = self.live_statuses(self.status_of(|group| group.id() == id));
+        current_status(id, statuses.iter().map(Arc::as_ref))
     }
 
-    /// Like [`Self::group`], for all groups of which this broker has a replica.
+    /// Like [`Self::group`], for the metadata and all partitions.
     pub fn groups(&self) -> Vec<GroupStatus> {
-        let others: Vec<_> = self.live_heartbeats().collect();
-        let latest = |local: GroupStatus| {
-            let number = local.group;
-            latest_leader_status(
-                local,
-                others.iter().filter_map(|last| last.status.group(number).cloned()),
-            )
-        };
-        self.local_status().groups.into_iter().map(latest).collect()
+        let statuses = self.live_statuses(self.local_status());
+        let proxies = self.partitions.proxies();
+        let ids = std::iter::once(GroupId::Metadata)
+            .chain(proxies.iter().map(|it| GroupId::Partition(it.id)));
+        ids.map(|id| current_status(id, statuses.iter().map(Arc::as_ref))).collect()
+    }
+
+    /// Returns this broker's status, followed by those of the other live brokers.
+    fn live_statuses(&self, local: BrokerStatus) -> Vec<Arc<BrokerStatus>> {
+        std::iter::once(Arc::new(local))
+            .chain(self.live_heartbeats().map(|last| last.status))
+            .collect()
+    }
+
+    /// Reports to the proxies which partitions a broker leads, and how far they are.
+    fn update_proxies(&self, broker: BrokerId, status: &BrokerStatus) {
+        let mut has_records = false;
+        for group in status.groups.iter().filter(|group| group.is_leader) {
+            if let GroupId::Partition(id) = GroupId::from_number(group.group)
+                && let Some(proxy) = self.partitions.get(id)
+            {
+                let GroupStatus { start, end, bytes, remote_bytes, has_client_topics, .. } = *group;
+                has_records |= proxy.observe_leader(
+                    group.term,
+                    PartitionState {
+                        start,
+                        end,
+                        bytes,
+                        remote_bytes,
+                        leader: Some(broker.0),
+                        has_client_topics,
+                    },
+                );
+            }
+        }
+        if has_records {
+            self.partitions.notify_readers();
+        }
     }
 
     fn live_heartbeats(&self) -> impl Iterator<Item = LastHeartbeat> {
@@ -311,6 +363,7 @@ impl FailureDetector {
         let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks_us().1);
         match response {
             Ok(status) => {
+                self.update_proxies(broker, &status);
                 let mut heartbeats = self.heartbeats.lock();
                 let previous = heartbeats.remove(&broker);
                 let recent = previous
@@ -377,10 +430,24 @@ pub async fn request_streams_version(
     Ok(from_json::<BrokerStatus>(&response)?.streams_version)
 }
 
+/// Picks the most current status of a Raft group from the statuses of brokers, of which the first is this broker's. If it
+/// has no replica, that of another broker stands for its own view.
+pub fn current_status<'a>(
+    id: GroupId,
+    statuses: impl Iterator<Item = &'a BrokerStatus>,
+) -> GroupStatus {
+    let mut reported = statuses.filter_map(|status| status.group(id.number()));
+    let own = reported
+        .next()
+        .cloned()
+        .unwrap_or(GroupStatus { group: id.number(), ..GroupStatus::default() });
+    latest_leader_status(own, reported.filter(|it| it.is_leader).cloned())
+}
+
 /// Picks the most current status of a Raft group from this broker's view (`local`) and the other brokers' reports
 /// (`reported`). A former leader that is partitioned from the others may still claim to lead, so the leader with the
 /// newest term wins. Returns `local` if no leader reports a term at least as new as this broker's.
-pub fn latest_leader_status(
+fn latest_leader_status(
     local: GroupStatus,
     reported: impl Iterator<Item = GroupStatus>,
 ) -> GroupStatus {

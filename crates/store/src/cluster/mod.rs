@@ -21,6 +21,7 @@ mod faults;
 mod handshake;
 mod heartbeat;
 mod messages;
+mod query_handler;
 mod quiescence;
 mod repair;
 mod rpc_handler;
@@ -29,7 +30,7 @@ pub use bootstrap::{JoinError, join, random_id};
 pub use faults::{FAULT_DELAY_MS_MAX, FaultInjector, FaultyTransport, InjectedFault};
 pub use handshake::{fetch_initial_members, is_removal_confirmed};
 pub use heartbeat::{
-    BrokerStatus, FailureDetector, GroupStatus, latest_leader_status, request_status,
+    BrokerStatus, FailureDetector, GroupStatus, current_status, request_status,
     request_streams_version,
 };
 pub(crate) use messages::{TransferLeaderRequest, short_name, to_json};

@@ -28,6 +28,7 @@ use super::faults::{FaultInjector, InjectedFault, injected_error};
 use super::handshake::{ClusterInfo, HandshakeHandler};
 use super::heartbeat::{BrokerStatus, FailureDetector};
 use super::messages::{FetchEntriesRequest, TransferLeaderRequest, from_json, to_json};
+use super::query_handler::{forward_check, serve_query};
 use super::quiescence::QuiescenceMonitor;
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::{Partition, Partitions};
@@ -37,6 +38,7 @@ use crate::replication::{
     Envelope, GroupId, PeerError, PeerHandler, Peers, RaftGroup, ResponseStream, RpcKind,
     WIRE_VERSION, committed_entries,
 };
+use crate::series::limits::SeriesLimiter;
 
 /// How long a vote for a partition waits until this broker has opened it. All brokers open a new partition at about the
 /// same time, and a refusal would delay its first leader by an election timeout.
@@ -60,6 +62,7 @@ struct BrokerComponents {
     groups: BTreeMap<GroupId, LocalReplica>,
     peers: Option<Arc<Peers>>,
     partitions: Option<Arc<Partitions>>,
+    series_limiter: Option<Arc<SeriesLimiter>>,
     metadata: Option<Arc<MetadataStore>>,
     failure_detector: Option<Arc<FailureDetector>>,
     quiescence_monitor: Option<Arc<QuiescenceMonitor>>,
@@ -118,8 +121,14 @@ impl PeerRpcHandler {
         self.components.write().quiescence_monitor = Some(monitor);
     }
 
-    pub(crate) fn set_partitions(&self, partitions: Arc<Partitions>) {
-        self.components.write().partitions = Some(partitions);
+    pub(crate) fn set_partitions(
+        &self,
+        partitions: Arc<Partitions>,
+        series_limiter: Arc<SeriesLimiter>,
+    ) {
+        let mut components = self.components.write();
+        (components.partitions, components.series_limiter) =
+            (Some(partitions), Some(series_limiter));
     }
 
     /// Sets the metadata store. Called once the metadata is available.
@@ -129,6 +138,11 @@ impl PeerRpcHandler {
 
     pub(crate) fn set_failure_detector(&self, failure_detector: Arc<FailureDetector>) {
         self.components.write().failure_detector = Some(failure_detector);
+    }
+
+    /// Whether the metadata shows this broker as removed.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.member_status(self.me, "") == MemberStatus::Removed
     }
 
     /// Returns the membership status of another broker, as far as this broker knows it.
@@ -321,6 +335,10 @@ impl PeerRpcHandler {
                 let transferred = self.group(id)?.transfer_to(BrokerId(to)).await;
                 transferred.map(|()| Bytes::new()).map_err(PeerError::refused)
             }
+            RpcKind::Query => {
+                let partitions = self.components.read().partitions.clone().ok_or_else(starting)?;
+                serve_query(&partitions, message.body).await
+            }
             RpcKind::FetchBlocks => {
                 let partitions = self.components.read().partitions.clone();
                 crate::series::serve_blocks(
@@ -359,10 +377,21 @@ impl PeerRpcHandler {
             })
             .boxed();
         match (kind, id) {
-            (RpcKind::Produce, GroupId::Partition(_)) => {
-                let partitions = self.components.read().partitions.clone();
-                let partition = find_partition(partitions.as_deref(), id)?;
-                Ok(partition.serve_forwarded(BrokerId(first.from), bodies))
+            (RpcKind::Produce, GroupId::Partition(partition)) => {
+                let (partitions, limiter) = {
+                    let components = self.components.read();
+                    (components.partitions.clone(), components.series_limiter.clone())
+                };
+                let replica = find_partition(partitions.as_deref(), id)?;
+                let (partitions, limiter) = partitions
+                    .zip(limiter)
+                    .ok_or_else(|| PeerError::refused("this broker is starting"))?;
+                let has_replica = partitions.streams().is_replica(partition, from);
+                Ok(replica.serve_forwarded(
+                    from,
+                    bodies,
+                    forward_check(partitions, limiter, partition, has_replica),
+                ))
             }
             _ => Ok(self.group(id)?.handle_stream(kind, bodies)),
         }
@@ -376,7 +405,7 @@ fn find_partition(
 ) -> Result<Arc<Partition>, PeerError> {
     let found = match id {
         GroupId::Partition(partition) => {
-            partitions.and_then(|partitions| partitions.get(partition))
+            partitions.and_then(|partitions| partitions.replica(partition))
         }
         GroupId::Metadata => None,
     };

@@ -5,16 +5,18 @@
 //! Raft group the status from its leader. A broker that has lost its connection to the others shows an old state, and
 //! shows the other brokers as dead.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aklight_common::BrokerId;
 use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 
-use crate::cluster::{GroupStatus, short_name};
+use super::available_brokers;
+use crate::cluster::{BrokerStatus, GroupStatus, short_name};
 use crate::metadata::BrokerInfo;
 use crate::replication::GroupId;
 use crate::store::Store;
-use crate::streams::StreamTable;
+use crate::streams::{Assignment, REPLICAS_DEFAULT, Stream, StreamTable};
 
 /// The cluster as this broker sees it.
 pub fn status(store: &Store) -> ClusterView {
@@ -25,13 +27,14 @@ pub fn status(store: &Store) -> ClusterView {
         group.leader =
             group.leader.filter(|leader| store.failure_detector.is_alive(BrokerId(*leader)));
     }
+    let replicas = ReplicaHealth::new(store);
     let voters = groups.first().map(|group| group.voters.clone()).unwrap_or_default();
     ClusterView {
         cluster: short_name(&store.peers.cluster()),
         reported_by: store.broker.0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         brokers: broker_views(store, &voters),
-        groups: groups.into_iter().map(|status| group_view(status, &streams)).collect(),
+        groups: groups.into_iter().map(|status| group_view(status, &streams, &replicas)).collect(),
     }
 }
 
@@ -66,6 +69,8 @@ fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
             http: info.http,
             state: if has_joined { state } else { BrokerState::Expected },
             voter: voters.contains(&id.0),
+            rack: info.rack,
+            decommissioning: store.metadata.state().is_decommissioning(id),
             disk_bytes: bytes,
             fault: fault.map(|fault| fault.to_string()),
         }
@@ -73,11 +78,68 @@ fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
     view.collect()
 }
 
-fn group_view(status: GroupStatus, streams: &StreamTable) -> RaftGroupView {
-    let stream = match GroupId::from_number(status.group) {
-        GroupId::Metadata => None,
-        GroupId::Partition(id) => streams.for_partition(id).map(|stream| stream.name.clone()),
+/// What is needed to assess the replicas of a group.
+#[derive(Default)]
+struct ReplicaHealth {
+    /// The last status of each live broker.
+    statuses: BTreeMap<u64, Arc<BrokerStatus>>,
+    members: Vec<u64>,
+    available: usize,
+}
+
+impl ReplicaHealth {
+    fn new(store: &Store) -> Self {
+        let alive =
+            store.failure_detector.heartbeats().into_iter().filter(|(_, (_, is_alive))| *is_alive);
+        let own = (store.broker.0, Arc::new(store.failure_detector.local_status()));
+        let statuses = alive.map(|(id, (last, _))| (id.0, last.status)).chain([own]).collect();
+        Self {
+            statuses,
+            members: store.metadata.state().members(),
+            available: available_brokers(store),
+        }
+    }
+
+    /// A group on all brokers needs only as many live replicas as a stream has by default.
+    fn is_under_replicated(&self, group: u32, placed: Option<(&Stream, &Assignment)>) -> bool {
+        let (replicas, required) = match placed {
+            Some((stream, assignment)) => {
+                (&assignment.replicas, stream.replication_factor(self.available))
+            }
+            None => (&self.members, self.available.min(REPLICAS_DEFAULT)),
+        };
+        let is_working = |id: &&u64| {
+            self.statuses
+                .get(id)
+                .is_some_and(|it| it.group(group).is_none_or(|it| it.failed.is_none()))
+        };
+        replicas.iter().filter(is_working).count() < required
+    }
+
+    /// Returns how much of the leader's bytes the slowest new replica has. It is 100 only when the reassignment has ended.
+    fn reassignment_percent(&self, leader: &GroupStatus, assignment: &Assignment) -> u8 {
+        let bytes = |id| {
+            self.statuses.get(&id).and_then(|it| it.group(leader.group)).map_or(0, |it| it.bytes)
+        };
+        let slowest = assignment.adding().map(bytes).min().unwrap_or(leader.bytes);
+        (slowest.saturating_mul(100) / leader.bytes.max(1)).min(99) as u8
+    }
+}
+
+fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth) -> RaftGroupView {
+    let (stream, assignment) = match GroupId::from_number(status.group) {
+        GroupId::Metadata => (None, None),
+        GroupId::Partition(id) => {
+            (streams.for_partition(id).map(Arc::as_ref), streams.assignment(id))
+        }
     };
+    let under_replicated = health.is_under_replicated(status.group, stream.zip(assignment));
+    let reassignment = assignment.filter(|it| it.is_reassigning());
+    let reassignment_percent = reassignment.map(|it| health.reassignment_percent(&status, it));
+    // If no replica responds, the assignment shows which brokers are missing.
+    let voters = assignment
+        .filter(|_| status.voters.is_empty())
+        .map_or(status.voters, |it| it.replicas.clone());
     let last = status.last.unwrap_or(0);
     let mut last_indexes = status.replicas;
     if let (true, Some(leader)) = (status.is_leader, status.leader) {
@@ -90,10 +152,13 @@ fn group_view(status: GroupStatus, streams: &StreamTable) -> RaftGroupView {
     });
     RaftGroupView {
         group: GroupId::from_number(status.group).to_string(),
-        stream,
+        stream: stream.map(|stream| stream.name.clone()),
         leader: status.leader,
         term: status.term,
-        voters: status.voters,
+        voters,
+        under_replicated,
+        target_replicas: reassignment.map(|it| it.target.clone()).unwrap_or_default(),
+        reassignment_percent,
         learners: status.learners,
         committed: status.committed,
         start: status.start,
@@ -116,7 +181,7 @@ mod tests {
             replicas: [(2, Some(80)), (3, Some(70)), (4, None)].into(),
             ..GroupStatus::default()
         };
-        let view = group_view(leader.clone(), &StreamTable::new(1));
+        let view = group_view(leader.clone(), &StreamTable::new(1), &ReplicaHealth::default());
         assert_eq!(view.stream.as_deref(), Some("default"));
         assert_eq!(view.group, "partition 0");
         let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
@@ -125,7 +190,9 @@ mod tests {
         assert_eq!(json, serde_json::json!({ "broker": 3, "last": 70, "lag": 20, "behind": 20 }));
         let follower = GroupStatus { is_leader: false, ..leader };
         assert!(
-            group_view(follower, &StreamTable::new(1)).replicas.is_empty(),
+            group_view(follower, &StreamTable::new(1), &ReplicaHealth::default())
+                .replicas
+                .is_empty(),
             "a follower does not know the other replicas"
         );
     }

@@ -17,15 +17,18 @@ use aklight_common::{BrokerId, PartitionId};
 use tokio::time::{sleep, timeout};
 
 use super::consumer_positions::delete_consumer;
+use super::placement::placement_brokers;
 use super::quorum::{check_quorum_without, format_ids, is_reachable};
+use super::raise_format_version;
 use crate::cluster::{
     FAULT_DELAY_MS_MAX, GroupStatus, InjectedFault, TransferLeaderRequest, faults_disabled_message,
     to_json,
 };
 use crate::error::StoreError;
-use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
-use crate::replication::{GroupId, PeerError, Role, RpcKind};
+use crate::metadata::{BrokerInfo, FORMAT_PLACEMENT, MemberStatus, MetadataCommand};
+use crate::replication::{GroupId, PeerError, RpcKind};
 use crate::store::Store;
+use crate::streams::{Assignment, Liveness, REPLICAS_DEFAULT};
 
 /// How long a request waits for its change to be carried out. The time is long enough for several elections. It also
 /// allows for a change that takes several steps, because the reconciler carries out one step per second.
@@ -63,6 +66,10 @@ pub enum ClusterChange {
     },
     /// Permanently remove a broker from the cluster.
     RemoveBroker(BrokerId),
+    /// Move all replicas away from a broker, and then remove it.
+    DecommissionBroker(BrokerId),
+    /// Stop moving the replicas away from a broker.
+    CancelDecommission(BrokerId),
     /// Replace a lost broker with a new one.
     ReplaceBroker {
         /// The lost broker.
@@ -98,6 +105,10 @@ impl fmt::Display for ClusterChange {
         match self {
             Self::AddBroker { broker, peer } => write!(f, "add broker {broker} at {peer:?}"),
             Self::RemoveBroker(broker) => write!(f, "remove broker {broker}"),
+            Self::DecommissionBroker(broker) => write!(f, "decommission broker {broker}"),
+            Self::CancelDecommission(broker) => {
+                write!(f, "cancel the decommissioning of broker {broker}")
+            }
             Self::ReplaceBroker { dead, broker, peer } => {
                 write!(f, "replace broker {dead} by broker {broker} at {peer:?}")
             }
@@ -118,6 +129,10 @@ pub async fn apply_change(store: &Store, change: ClusterChange) -> ChangeResult 
     match change {
         ClusterChange::AddBroker { broker, peer } => add(store, broker, &peer).await,
         ClusterChange::RemoveBroker(broker) => remove(store, broker).await,
+        ClusterChange::DecommissionBroker(broker) => set_decommissioning(store, broker, true).await,
+        ClusterChange::CancelDecommission(broker) => {
+            set_decommissioning(store, broker, false).await
+        }
         ClusterChange::ReplaceBroker { dead, broker, peer } => {
             replace(store, dead, broker, &peer).await
         }
@@ -156,10 +171,81 @@ async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
         )));
     }
     if !info.incarnation.is_empty() {
+        check_replication_factors(store, broker)?;
         check_quorum_without(store, broker).await.map_err(StoreError::Refused)?;
     }
-    decommission(store, broker).await?;
+    remove_and_wait(store, broker).await?;
     Ok(removed_message(broker))
+}
+
+/// Refuses to give up a broker if the others are too few for the replication factor of a stream.
+fn check_replication_factors(store: &Store, without: BrokerId) -> Result<(), StoreError> {
+    let (state, streams) = (store.metadata.state(), store.partitions.streams());
+    let members = state.members().into_iter().map(BrokerId);
+    let remaining = members.filter(|id| *id != without && !state.is_decommissioning(*id)).count();
+    if remaining == 0 {
+        return Err(StoreError::Refused(format!(
+            "broker {without} is the last broker of its cluster: no broker would be left"
+        )));
+    }
+    streams.iter().find(|it| it.replication_factor(remaining) > remaining).map_or(Ok(()), |stream| {
+        let (name, replicas) = (&stream.name, stream.replication_factor(remaining));
+        Err(StoreError::Refused(format!(
+            "the stream {name} has {replicas} replicas, and only {remaining} brokers would be left: add a broker first, or run `aklight stream set {name} --replicas {remaining}`"
+        )))
+    })
+}
+
+/// Begins or cancels moving all replicas away from a broker. The leader of the metadata removes it when it has none.
+///
+/// # Errors
+/// When the other brokers are too few, or no majority replies.
+async fn set_decommissioning(
+    store: &Store,
+    broker: BrokerId,
+    is_decommissioning: bool,
+) -> ChangeResult {
+    metadata_barrier(store).await?;
+    if is_decommissioning && store.is_removed(broker) {
+        return Ok(removed_message(broker));
+    }
+    if find_broker(store, broker)?.incarnation.is_empty() {
+        return Err(StoreError::Refused(format!(
+            "broker {broker} has not joined yet: remove it instead"
+        )));
+    }
+    if is_decommissioning {
+        check_replication_factors(store, broker)?;
+        let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
+        let is_alive = |id: &u64| brokers.get(id).is_some_and(|it| it.liveness == Liveness::Alive);
+        let has_no_majority = |it: &Assignment| {
+            2 * it.replicas.iter().filter(|id| is_alive(id)).count() <= it.replicas.len()
+        };
+        if let Some((id, stream, it)) = streams
+            .assignments()
+            .find(|(.., it)| it.replicas.contains(&broker.0) && has_no_majority(it))
+        {
+            return Err(StoreError::Refused(format!(
+                "partition {id} cannot be moved, because no majority of its brokers {} is alive: start them, or delete the stream {}",
+                format_ids(&it.replicas),
+                stream.name
+            )));
+        }
+        raise_format_version(store, FORMAT_PLACEMENT).await?;
+    } else if !store.metadata.state().is_decommissioning(broker) {
+        return Err(StoreError::Refused(format!("broker {broker} is not being decommissioned")));
+    }
+    store
+        .metadata
+        .write(&MetadataCommand::SetDecommissioning { broker: broker.0, is_decommissioning })
+        .await?;
+    Ok(match is_decommissioning {
+        true => format!(
+            "the replicas of broker {broker} are being moved to other brokers, and it is then removed"
+        ),
+        false => find_broker(store, broker)
+            .map(|_| format!("broker {broker} stays in the cluster, and gets replicas again"))?,
+    })
 }
 
 fn removed_message(broker: BrokerId) -> String {
@@ -192,7 +278,7 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
     }
     let hint = register_broker(store, broker, peer).await?;
     if !is_already_replaced {
-        decommission(store, dead).await?;
+        remove_and_wait(store, dead).await?;
     }
     Ok(format!("broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"))
 }
@@ -347,6 +433,13 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
             ));
         }
     }
+    // With assignments, the new broker receives only its share. If a broker cannot confirm the format now, the leader of
+    // the metadata tries again later.
+    if brokers.len() >= REPLICAS_DEFAULT
+        && brokers.keys().all(|id| store.failure_detector.is_alive(*id))
+    {
+        drop(raise_format_version(store, FORMAT_PLACEMENT).await);
+    }
     let command = MetadataCommand::ExpectBroker { broker: broker.0, peer: peer.to_owned() };
     store.metadata.write(&command).await?;
     if member_status(store, broker) != MemberStatus::Expected {
@@ -409,7 +502,7 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
 
 /// Removes a broker and waits until no Raft group depends on it. The leader of each group removes the broker from the
 /// group's voters. If the removed broker leads a group itself, it transfers the leadership.
-async fn decommission(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
+async fn remove_and_wait(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
     store.metadata.write(&MetadataCommand::RemoveBroker { broker: broker.0 }).await?;
     store.events.warn("control", format!("broker {broker} is removed from the cluster"));
     wait_until_removed(store, broker).await
@@ -435,21 +528,21 @@ async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), Store
 
 /// Requests that the leader of a Raft group transfer its leadership to another broker.
 async fn request_transfer(store: &Store, id: GroupId, to: BrokerId) -> Result<(), String> {
-    let group = store
-        .groups()
-        .into_iter()
-        .find(|group| group.id() == id)
-        .ok_or("there is no such group")?;
-    match group.role() {
-        Role::Leader(_) => group.transfer_to(to).await.map_err(|error| error.to_string()),
-        Role::Follower(leader) => {
+    match (
+        store.groups().into_iter().find(|group| group.id() == id && group.is_leader()),
+        store.failure_detector.group(id).leader,
+    ) {
+        (Some(group), _) => group.transfer_to(to).await.map_err(|error| error.to_string()),
+        (None, Some(leader)) => {
             let body =
                 to_json(&TransferLeaderRequest { to: to.0 }).map_err(|error| error.to_string())?;
-            let kind = RpcKind::RequestLeaderTransfer;
-            let result = store.peers.call(leader, id, kind, body, RPC_TIMEOUT).await;
+            let result = store
+                .peers
+                .call(BrokerId(leader), id, RpcKind::RequestLeaderTransfer, body, RPC_TIMEOUT)
+                .await;
             result.map(drop).map_err(|error| error.to_string())
         }
-        Role::NoLeader => Err("the group has no leader".to_owned()),
+        (None, None) => Err("the group has no leader".to_owned()),
     }
 }
 
@@ -472,7 +565,7 @@ fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
         None => (name == "metadata").then_some(GroupId::Metadata),
         Some(number) => number.parse().ok().map(|number| GroupId::Partition(PartitionId(number))),
     };
-    id.filter(|id| store.groups().iter().any(|group| group.id() == *id)).ok_or_else(|| {
+    id.filter(|id| !matches!(id, GroupId::Partition(id) if store.partitions.get(*id).is_none())).ok_or_else(|| {
         StoreError::Invalid(format!(
             "there is no group '{}': write metadata, or partition and a number that `aklight cluster` shows",
             name.escape_debug(),

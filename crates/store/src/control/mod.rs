@@ -3,7 +3,8 @@
 //!
 //! - membership: what users request: add, remove or replace a broker, or transfer leadership
 //! - quorum: whether the cluster can continue without a broker, which is checked before a broker is removed
-//! - reconciler: moves replicas and leaders to the brokers that should have them
+//! - placement: assigns the replicas of partitions to brokers, and removes brokers that are decommissioned
+//! - reconciler, replica_changes: move replicas and leaders to the brokers that should have them
 //! - streams: changes the table of streams, and writes fences
 //! - consumers: rewinds the positions of a consumer, or deletes them on request or when the consumer has expired
 //! - client_state_expiry: releases the states of disconnected clients, stores their wills, and deletes expired states
@@ -26,10 +27,12 @@ mod dead_letter;
 mod disk_errors;
 mod format_version;
 mod membership;
+mod placement;
 mod quorum;
 mod readiness;
 mod reconciler;
 mod reencryption;
+mod replica_changes;
 mod streams;
 
 pub use audit::run_audit_writer;
@@ -41,9 +44,10 @@ pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
 pub use format_version::{enable_accounts, raise_format_version};
 pub use membership::{ClusterChange, apply_change};
+pub use placement::{available_brokers, creation, place_partitions, run_placement};
 pub use readiness::{AlertingCheck, ReadinessFailure};
 pub use reconciler::run_reconciler;
 pub use streams::{
-    change_streams, create_built_in_streams, enable_streams, enable_streams_now, initial_members,
-    wait_until_closed, wait_until_writable, write_fences,
+    change_streams, create_built_in_streams, enable_streams, enable_streams_now, wait_until_closed,
+    wait_until_writable, write_fences,
 };

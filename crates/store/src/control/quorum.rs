@@ -15,10 +15,11 @@ use std::time::Duration;
 use aklight_common::BrokerId;
 use tokio::time::{Instant, sleep};
 
-use super::reconciler::target_voters;
-use crate::cluster::{BrokerStatus, GroupStatus, latest_leader_status, request_status};
-use crate::replication::{GroupId, RaftGroup};
+use super::replica_changes::target_voters;
+use crate::cluster::{BrokerStatus, GroupStatus, current_status, request_status};
+use crate::replication::GroupId;
 use crate::store::Store;
+use crate::streams::PlacementBrokers;
 
 /// How long to wait for another broker's reply.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,9 +42,28 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
         let statuses = fetch_statuses(store, &joined).await;
         let remaining: BTreeSet<_> = joined.iter().copied().filter(|id| *id != without).collect();
         let reachable: BTreeSet<_> = statuses.keys().copied().collect();
-        let result = store.groups().iter().map(RaftGroup::id).try_for_each(|id| {
-            let group = leader_view(store.broker, id, &statuses);
-            check_group(id, &group, without, &remaining, &reachable)
+        let (streams, own) = (store.partitions.streams(), statuses.get(&store.broker));
+        let mut ids =
+            std::iter::once(GroupId::Metadata).chain(streams.partitions().map(GroupId::Partition));
+        let result = ids.try_for_each(|id| {
+            let others = statuses.iter().filter(|(id, _)| **id != store.broker).map(|(_, status)| status);
+            let group = current_status(id, own.into_iter().chain(others));
+            let GroupId::Partition(partition) = id else { return check_group(id, &group, without, &remaining, &reachable) };
+            match streams.assignment(partition) {
+                None => check_group(id, &group, without, &remaining, &reachable),
+                Some(assignment) if !assignment.holders.contains_key(&without.0) => Ok(()),
+                Some(assignment) if assignment.replicas.iter().all(|it| !remaining.contains(&BrokerId(*it))) => {
+                    let stream = streams.for_partition(partition).map_or("", |it| &it.name);
+                    Err(QuorumError::NoQuorum(format!(
+                        "broker {without} has the only replica of {id}, whose records would be lost: move it with `aklight cluster decommission {without}`, or delete the stream {stream}"
+                    )))
+                }
+                // The successors of the broker are chosen after its removal, so the other voters must suffice.
+                Some(_) => {
+                    let voters = remaining.iter().copied().filter(|it| group.voters.contains(&it.0)).collect();
+                    check_group(id, &group, without, &voters, &reachable)
+                }
+            }
         });
         match result {
             Ok(()) => return Ok(()),
@@ -78,16 +98,6 @@ async fn fetch_status(store: &Store, broker: BrokerId) -> Option<BrokerStatus> {
     request_status(&store.peers, broker, "", RPC_TIMEOUT).await.ok()
 }
 
-fn leader_view(
-    me: BrokerId,
-    id: GroupId,
-    statuses: &BTreeMap<BrokerId, BrokerStatus>,
-) -> GroupStatus {
-    let find_group = |status: &BrokerStatus| status.group(id.number()).cloned();
-    let own = statuses.get(&me).and_then(find_group).unwrap_or_default();
-    latest_leader_status(own, statuses.values().filter_map(find_group))
-}
-
 /// Why a Raft group might not be able to continue after one of its brokers is removed.
 #[derive(Debug, PartialEq, Eq)]
 enum QuorumError {
@@ -113,7 +123,7 @@ fn check_group(
             "{id} has no leader, or a membership change is in progress: try again when cluster status shows a leader"
         )));
     }
-    let future_voters = target_voters(&voters, remaining);
+    let future_voters = target_voters(&voters, remaining, &PlacementBrokers::new());
     if future_voters.is_empty() {
         return Err(QuorumError::NoQuorum(format!(
             "broker {without} is the last broker of its cluster: no broker would be left"

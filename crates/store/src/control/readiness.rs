@@ -6,9 +6,11 @@ use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::{BrokerId, Pattern};
 use serde::Deserialize;
 
+use crate::blocking::block_on;
 use crate::error::StoreError;
-use crate::read::latest::{find_latest, read_latest};
-use crate::replication::spawn_blocking_io;
+use crate::read::latest::find_latest;
+use crate::read::remote::read_at_positions;
+use crate::replication::{GroupId, spawn_blocking_io};
 use crate::store::Store;
 
 /// The age, in microseconds, above which a consumer's status record shows that it makes no progress. A consumer that
@@ -36,6 +38,12 @@ pub enum AlertingCheck {
 }
 
 impl Store {
+    /// Returns the number of partitions that have fewer replicas on live brokers than their replication factor.
+    #[must_use]
+    pub fn under_replicated_partitions(&self) -> usize {
+        super::status(self).under_replicated().count()
+    }
+
     /// Returns the reasons why this broker is not ready; empty if it is.
     pub async fn readiness_failures(
         self: &Arc<Self>,
@@ -76,16 +84,25 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
     }
     // A leader keeps its role even if its followers have died. So having a leader is not enough: a majority of the
     // voters must be alive.
-    let has_lost_quorum = store.failure_detector.local_status().groups.iter().any(|group| {
-        let alive =
-            group.voters.iter().filter(|id| store.failure_detector.is_alive(BrokerId(**id)));
-        !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
-    });
+    // A partition with an assignment is unavailable at every broker alike, so it takes none of them out of service.
+    let streams = store.partitions.streams();
+    let is_placed = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if streams.assignment(id).is_some());
+    let has_lost_quorum =
+        store.failure_detector.local_status().groups.iter().filter(|it| !is_placed(it.group)).any(
+            |group| {
+                let alive = group
+                    .voters
+                    .iter()
+                    .filter(|id| store.failure_detector.is_alive(BrokerId(**id)));
+                !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
+            },
+        );
     if has_lost_quorum {
         let detail = "`aklight cluster` shows which brokers are unreachable".to_owned();
         add("writes are refused: no majority of the brokers is alive", detail);
     }
-    for partition in store.partitions.all().iter() {
+    for partition in store.partitions.all().iter().filter(|it| streams.assignment(it.id).is_none())
+    {
         let status = partition.status();
         // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
         let has_leader =
@@ -112,14 +129,18 @@ struct ConsumerStatus {
 /// Returns why alerting counts as down, or `None` if it does not. Reads from the disk.
 fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String>, StoreError> {
     let pattern = Pattern::new("consumers/+").map_err(|it| StoreError::Internal(it.to_string()))?;
-    let mut records = find_latest(&store.partitions, &[pattern]);
+    let mut records = Vec::from_iter(block_on(find_latest(&store.partitions, vec![pattern]))?);
     records.sort_by_key(|record| std::cmp::Reverse(record.time_us));
     let mut problem = None;
     for record in records {
         let mut status = None;
-        read_latest(&store.partitions, std::slice::from_ref(&record), &mut |_, _, stored| {
-            status = serde_json::from_slice::<ConsumerStatus>(stored.payload).ok();
-        })?;
+        block_on(read_at_positions(
+            &store.partitions,
+            vec![(record.partition, record.offset)],
+            |_, _, stored| {
+                status = serde_json::from_slice::<ConsumerStatus>(stored.payload).ok();
+            },
+        ))?;
         let ConsumerStatus { state, evaluating } = status.unwrap_or_default();
         // The broker's own timestamp is used, because a consumer's clock may be wrong.
         let age_us = store.timestamps.now_us().saturating_sub(record.time_us);

@@ -5,27 +5,36 @@
 //! to the broker that should have it. Each step is safe by itself, and a new leader continues where the last one
 //! stopped.
 //!
-//! A group should be led by the broker that a user chose. Without such a choice, the leaders of the groups are
-//! chosen round-robin among the voters. So leaders are spread evenly, and a broker that returns after an outage
+//! A group should be led by the broker that a user chose, or else by the first replica of its assignment. Without either,
+//! the leaders of the groups are chosen round-robin among the voters. So leaders are spread evenly, and a broker that returns after an outage
 //! leads the same groups as before.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex};
-use tokio::time::{Instant, sleep};
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use super::placement::placement_brokers;
 use super::quorum::format_ids;
+use super::replica_changes::{DesiredMembers, ReconcileStep};
 use crate::cluster::is_removal_confirmed;
 use crate::data_dir::DataDir;
 use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
 use crate::replication::{GroupId, Peer, RaftGroup, RaftGroupState, Role};
 use crate::store::{ShutdownReason, Store};
+use crate::streams::{Assignment, PlacementBrokers, StreamChange, StreamTable};
 
-/// The maximum number of voters in a Raft group. Five voters tolerate the loss of two, and each further one makes every
-/// write slower. Further brokers are learners.
-pub const VOTERS_MAX: usize = 5;
+/// The number of groups whose members a broker changes at a time.
+const CONCURRENT_CHANGES_MAX: usize = 16;
+
+/// The interval between checks whether a new replica has caught up.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a change of members waits for the newest metadata.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval between checks of the Raft groups that this broker leads.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,8 +71,15 @@ pub async fn run_reconciler(store: Arc<Store>, data_dir: Arc<DataDir>, own_info:
     let mut reconciler =
         Reconciler { store, data_dir, own_info, started, last_transfer, transfers_left: 0 };
     loop {
-        reconciler.reconcile().await;
-        sleep(RECONCILE_INTERVAL).await;
+        let (next, mut changes) =
+            (Instant::now() + RECONCILE_INTERVAL, reconciler.store.partitions.watch_streams());
+        changes.mark_unchanged();
+        let is_changing = reconciler.reconcile().await;
+        sleep(CATCH_UP_INTERVAL).await;
+        if !is_changing {
+            // A reassignment begins at once.
+            let _ = timeout_at(next, changes.changed()).await;
+        }
     }
 }
 
@@ -100,7 +116,8 @@ struct Reconciler {
 }
 
 impl Reconciler {
-    async fn reconcile(&mut self) {
+    /// Runs one round. Returns whether a group has changed its members.
+    async fn reconcile(&mut self) -> bool {
         let store = self.store.clone();
         let brokers = store.metadata.state().brokers();
         for (id, info) in brokers.iter().filter(|(_, info)| !info.peer.is_empty()) {
@@ -116,21 +133,47 @@ impl Reconciler {
             self.announce(&brokers, status).await;
         }
         self.last_transfer.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
-        self.transfers_left = TRANSFERS_PER_ROUND;
+        let recent =
+            self.last_transfer.values().filter(|at| at.elapsed() < RECONCILE_INTERVAL).count();
+        self.transfers_left = TRANSFERS_PER_ROUND.saturating_sub(recent as u32);
+        let (members, streams, mut changing) =
+            (placement_brokers(&store), store.partitions.streams(), Vec::new());
         // `Store::groups` would clone thousands of groups each second.
         let partitions = store.partitions.all();
         let groups: Vec<_> = partitions.iter().map(|it| it.group()).collect();
         for group in std::iter::once(store.metadata.group()).chain(groups) {
             self.restart_if_repair_needed(group);
-            if matches!(group.role(), Role::Leader(_)) {
-                self.step(group, &brokers, is_removed).await;
+            if !group.is_leader() || !is_removed && !members.contains_key(&store.broker.0) {
+                continue;
             }
+            let (view, assignment) = (group.view(), assignment_of(&streams, group));
+            let desired = desired_members(&store, &members, assignment, view.last);
+            if is_removed {
+                self.leave(group, &view, &desired).await;
+            } else if desired.next_step(&view) != ReconcileStep::Complete
+                || assignment.is_some_and(Assignment::is_reassigning)
+            {
+                changing.push(group.clone());
+            } else {
+                self.transfer_to_preferred(group, &view, assignment).await;
+            }
+        }
+        let deadline = Instant::now() + RECONCILE_INTERVAL;
+        let changes =
+            changing.into_iter().map(|group| change_members(store.clone(), group, deadline));
+        let results: Vec<_> =
+            stream::iter(changes).buffer_unordered(CONCURRENT_CHANGES_MAX).collect().await;
+        for (group, successor) in
+            results.iter().filter_map(|(group, outcome)| Some((group, outcome.successor?)))
+        {
+            self.transfer(group, successor).await;
         }
         if matches!(store.metadata.group().role(), Role::Leader(_))
             && let Err(error) = super::reencryption::reencrypt_settings(&store).await
         {
             tracing::debug!(%error, "the stored settings are not encrypted again yet");
         }
+        results.iter().any(|(_, outcome)| outcome.has_changed)
     }
 
     /// Restarts this broker if a restart can repair its replica of a Raft group's log. A replica needs repair if it is
@@ -139,7 +182,7 @@ impl Reconciler {
     /// not known to be on the disk.
     fn restart_if_repair_needed(&self, group: &RaftGroup) {
         let store = &self.store;
-        let is_deleted = matches!(group.id(), GroupId::Partition(id) if store.partitions.streams().is_deleted(id));
+        let is_deleted = matches!(group.id(), GroupId::Partition(id) if store.partitions.streams().is_revoked(id, store.broker));
         if is_deleted || store.shutdown_reason.borrow().is_some() {
             return;
         }
@@ -207,54 +250,33 @@ impl Reconciler {
         }
     }
 
-    /// Makes the next necessary change to a Raft group that this broker leads. The change concerns either the
-    /// group's members or its leader.
-    async fn step(
+    /// Transfers the leadership of a group after this broker was removed. It may have outdated information about the
+    /// cluster, so it makes no other change.
+    async fn leave(
         &mut self,
         group: &RaftGroup,
-        brokers: &BTreeMap<BrokerId, BrokerInfo>,
-        is_removed: bool,
+        view: &RaftGroupState,
+        desired: &DesiredMembers<'_>,
     ) {
-        let view = group.view();
-        let joined =
-            |(id, info): (&BrokerId, &BrokerInfo)| (!info.incarnation.is_empty()).then_some(*id);
-        let desired: BTreeSet<_> = brokers.iter().filter_map(joined).collect();
-        let step = match (is_removed, desired.contains(&self.store.broker)) {
-            // This broker was removed, and may have outdated information about the cluster. So it makes no change to
-            // the group except to transfer its leadership.
-            (true, _) => ReconcileStep::TransferLeadership,
-            (false, true) => next_step(&view, &desired),
-            (false, false) => return,
+        let is_eligible = |successor: &&BrokerId| {
+            desired.brokers.contains_key(&successor.0)
+                && self.store.failure_detector.alive_for(**successor).is_some()
+                && has_caught_up(view, **successor)
         };
+        if let Some(successor) = view.members.voters.iter().find(is_eligible).copied() {
+            self.transfer(group, successor).await;
+        }
+    }
+
+    /// Transfers the leadership of a group, unless that was tried recently: each attempt causes an election.
+    async fn transfer(&mut self, group: &RaftGroup, to: BrokerId) {
         let id = group.id();
-        let result = match &step {
-            ReconcileStep::None => return self.transfer_to_preferred(group, &view).await,
-            ReconcileStep::AddLearner(broker) => {
-                let address = brokers.get(broker).map(|info| info.peer.clone());
-                let peer = Peer { id: *broker, address: address.unwrap_or_default() };
-                group.add_learner(&peer).await
-            }
-            ReconcileStep::SetVoters(voters) => group.set_voters(voters).await,
-            ReconcileStep::RemoveLearners(learners) => group.remove_learners(learners).await,
-            ReconcileStep::TransferLeadership => {
-                // Each failed attempt to transfer the leadership causes an election. So this broker makes attempts only
-                // rarely, and chooses as its successor only a broker that is alive and has caught up.
-                let failure_detector = &self.store.failure_detector;
-                let is_eligible = |successor: &&BrokerId| {
-                    desired.contains(successor)
-                        && failure_detector.alive_for(**successor).is_some()
-                        && has_caught_up(&view, **successor)
-                };
-                let successor = view.members.voters.iter().find(is_eligible).copied();
-                let Some(successor) = successor.filter(|_| self.may_transfer(id)) else { return };
-                group.transfer_to(successor).await
-            }
-        };
-        match result {
-            Ok(()) => self.store.events.info("members", format!("{id}: {step}")),
-            Err(error) => {
-                tracing::warn!(group = %id, %step, %error, "this step is not done yet: trying again");
-            }
+        if !self.may_transfer(id) {
+            return;
+        }
+        self.store.events.info("leader", format!("{id}: moving the leadership to broker {to}"));
+        if let Err(error) = group.transfer_to(to).await {
+            tracing::warn!(group = %id, %error, "the leadership was not transferred");
         }
     }
 
@@ -270,96 +292,153 @@ impl Reconciler {
     }
 
     /// Transfers the leadership of a Raft group to the broker that should have it, once that broker is ready.
-    async fn transfer_to_preferred(&mut self, group: &RaftGroup, view: &RaftGroupState) {
+    async fn transfer_to_preferred(
+        &mut self,
+        group: &RaftGroup,
+        view: &RaftGroupState,
+        assignment: Option<&Assignment>,
+    ) {
         let store = &self.store;
         let id = group.id();
-        let Some(target) = preferred_leader(id, view, store.metadata.state().preferred(id)) else {
+        let chosen =
+            store.metadata.state().preferred(id).filter(|it| view.members.voters.contains(it));
+        let Some(target) =
+            preferred_leader(id, view, chosen.or(assignment.map(|it| BrokerId(it.replicas[0]))))
+        else {
             return;
         };
         let alive_for = store.failure_detector.alive_for(target);
         let is_ready = alive_for.is_some_and(|time| time >= UPTIME_BEFORE_LEADING)
             && has_caught_up(view, target);
-        if target == store.broker || !is_ready || !self.may_transfer(id) {
-            return;
-        }
-        self.store.events.info("leader", format!("{id}: moving the leadership to broker {target}"));
-        if let Err(error) = group.transfer_to(target).await {
-            tracing::warn!(group = %id, %error, "the leadership was not transferred");
+        if target != store.broker && is_ready {
+            self.transfer(group, target).await;
         }
     }
 }
 
-/// The next change to the members or the leader of a Raft group.
-#[derive(Debug, PartialEq, Eq)]
-enum ReconcileStep {
-    /// The group needs no change now.
-    None,
-    /// The broker is added as a learner.
-    AddLearner(BrokerId),
-    /// These brokers become the voters.
-    SetVoters(BTreeSet<BrokerId>),
-    /// These learners are removed from the Raft group.
-    RemoveLearners(BTreeSet<BrokerId>),
-    /// This broker was removed from the cluster. It transfers the leadership, and the new leader removes the local
-    /// replica.
-    TransferLeadership,
-}
-
-impl std::fmt::Display for ReconcileStep {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::None => f.write_str("nothing to do"),
-            Self::AddLearner(broker) => write!(f, "broker {broker} is added as a learner"),
-            Self::SetVoters(voters) => write!(f, "the voters are {}", format_ids(voters)),
-            Self::RemoveLearners(removed) => {
-                write!(f, "no longer replicated to broker {}", format_ids(removed))
-            }
-            Self::TransferLeadership => {
-                f.write_str("this broker was removed and transfers its leadership")
-            }
-        }
+fn assignment_of<'a>(streams: &'a StreamTable, group: &RaftGroup) -> Option<&'a Assignment> {
+    match group.id() {
+        GroupId::Partition(id) => streams.assignment(id),
+        GroupId::Metadata => None,
     }
 }
 
-fn next_step(view: &RaftGroupState, desired: &BTreeSet<BrokerId>) -> ReconcileStep {
-    if desired.is_empty() {
-        return ReconcileStep::None;
-    }
-    let voters = &view.members.voters;
-    let target = target_voters(voters, desired);
-    if view.members.changing {
-        return ReconcileStep::SetVoters(voters.intersection(&target).copied().collect());
-    }
-    let has_replica = |id: &&BrokerId| voters.contains(id) || view.members.learners.contains(id);
-    if let Some(new) = desired.iter().find(|id| !has_replica(id)) {
-        return ReconcileStep::AddLearner(*new);
-    }
-    let ready = target.difference(voters).find(|id| has_caught_up(view, **id));
-    if let Some(ready) = ready {
-        return ReconcileStep::SetVoters(voters.iter().chain([ready]).copied().collect());
-    }
-    let staying: BTreeSet<_> = voters.intersection(desired).copied().collect();
-    if !staying.is_empty() && staying.len() < voters.len() {
-        return ReconcileStep::SetVoters(staying);
-    }
-    let removed: BTreeSet<_> = view.members.learners.difference(desired).copied().collect();
-    if removed.is_empty() { ReconcileStep::None } else { ReconcileStep::RemoveLearners(removed) }
+fn desired_members<'a>(
+    store: &Store,
+    brokers: &'a PlacementBrokers,
+    assignment: Option<&Assignment>,
+    recent: Option<RaftIndex>,
+) -> DesiredMembers<'a> {
+    let replicas = assignment.map_or_else(
+        || brokers.keys().copied().map(BrokerId).collect(),
+        Assignment::target_brokers,
+    );
+    let adding = assignment.into_iter().flat_map(Assignment::adding).map(BrokerId).collect();
+    DesiredMembers { me: store.broker, brokers, replicas, adding, recent }
 }
 
-/// Returns the brokers that should vote in a Raft group. The current voters are kept if they stay in the cluster. Other
-/// brokers are added, lowest id first, until there are [`VOTERS_MAX`] voters.
-pub(super) fn target_voters(
-    voters: &BTreeSet<BrokerId>,
-    desired: &BTreeSet<BrokerId>,
-) -> BTreeSet<BrokerId> {
-    let mut target: BTreeSet<_> = voters.intersection(desired).copied().collect();
-    for id in desired {
-        if target.len() >= VOTERS_MAX {
+/// The result of [`change_members`].
+#[derive(Default)]
+struct ChangeOutcome {
+    has_changed: bool,
+    /// The broker that must lead the group before it can change further.
+    successor: Option<BrokerId>,
+}
+
+/// Changes the members of a group that this broker leads, until they are the desired ones. Waits for replicas that catch up
+/// until `deadline`.
+async fn change_members(
+    store: Arc<Store>,
+    group: RaftGroup,
+    deadline: Instant,
+) -> (RaftGroup, ChangeOutcome) {
+    let (id, role, mut outcome) = (group.id(), group.role(), ChangeOutcome::default());
+    let (mut recent, mut is_current) = (group.view().last, false);
+    while group.is_leader() && group.role() == role {
+        // The brokers are read first. Otherwise a new one could be added to a partition that has just got an assignment.
+        let (brokers, streams, view) =
+            (placement_brokers(&store), store.partitions.streams(), group.view());
+        let assignment = assignment_of(&streams, &group);
+        let step = desired_members(&store, &brokers, assignment, recent).next_step(&view);
+        if !brokers.contains_key(&store.broker.0)
+            || step == ReconcileStep::Wait && Instant::now() >= deadline
+        {
             break;
         }
-        target.insert(*id);
+        if step == ReconcileStep::Wait {
+            is_current = false;
+            sleep(CATCH_UP_INTERVAL).await;
+            continue;
+        }
+        // An outdated assignment could undo a reassignment whose former replicas are already being deleted.
+        if !std::mem::take(&mut is_current) {
+            is_current = store.metadata.barrier(BARRIER_TIMEOUT).await.is_ok();
+            if is_current {
+                continue;
+            }
+            break;
+        }
+        let result = match &step {
+            ReconcileStep::AddLearner(broker) => {
+                let address = store.metadata.state().brokers().remove(broker).map(|info| info.peer);
+                group.add_learner(&Peer { id: *broker, address: address.unwrap_or_default() }).await
+            }
+            ReconcileStep::SetVoters(voters) => group.set_voters(voters).await,
+            ReconcileStep::RemoveLearners(learners) => group.remove_learners(learners).await,
+            ReconcileStep::TransferLeadership(successor) => {
+                outcome.successor = Some(*successor);
+                break;
+            }
+            ReconcileStep::Complete | ReconcileStep::Wait => {
+                if let Some(assignment) = assignment.filter(|it| it.is_reassigning()) {
+                    outcome.has_changed |=
+                        complete_reassignment(&store, &group, &view, assignment).await;
+                }
+                break;
+            }
+        };
+        if let Err(error) = result {
+            tracing::warn!(group = %id, %step, %error, "this step is not done yet: trying again");
+            break;
+        }
+        // The steps of reassignments would displace the rest from the buffer of recent events.
+        if assignment.is_none() {
+            store.events.info("members", format!("{id}: {step}"));
+        }
+        (outcome.has_changed, recent) = (true, group.view().last);
     }
-    target
+    (group, outcome)
+}
+
+/// Reports that the members in `view` are the target of `assignment`. Returns whether that is stored.
+async fn complete_reassignment(
+    store: &Store,
+    group: &RaftGroup,
+    view: &RaftGroupState,
+    assignment: &Assignment,
+) -> bool {
+    // A former leader does not know whether its successor has changed the members.
+    let is_confirmed = group.barrier(BARRIER_TIMEOUT).await.is_ok();
+    let (now, GroupId::Partition(id)) = (group.view(), group.id()) else { return false };
+    let Some(applied) = group.applied().filter(|_| {
+        is_confirmed && now.role == Role::Leader(view.term) && now.members == view.members
+    }) else {
+        return false;
+    };
+    let floor = (view.term.0, applied.0);
+    let change =
+        StreamChange::CompleteReassignment { partition: id.0, version: assignment.version, floor };
+    let is_stored = store.metadata.write(&MetadataCommand::Stream(change)).await.is_ok();
+    if is_stored {
+        store.events.info(
+            "reassignment",
+            format!(
+                "partition {id}: the replicas are on brokers {}",
+                format_ids(&assignment.target)
+            ),
+        );
+    }
+    is_stored
 }
 
 fn has_caught_up(view: &RaftGroupState, broker: BrokerId) -> bool {
@@ -393,58 +472,7 @@ mod tests {
     use aklight_common::PartitionId;
 
     use super::*;
-    use crate::replication::GroupMembers;
-
-    fn ids(ids: &[u64]) -> BTreeSet<BrokerId> {
-        ids.iter().copied().map(BrokerId).collect()
-    }
-
-    fn view(voters: &[u64], learners: &[u64], replicas: &[(u64, u64)]) -> RaftGroupState {
-        let replicas = replicas.iter().map(|(id, at)| (BrokerId(*id), Some(RaftIndex(*at))));
-        RaftGroupState {
-            term: aklight_common::Term(3),
-            role: Role::NoLeader,
-            last: Some(RaftIndex(1000)),
-            committed: Some(RaftIndex(1000)),
-            members: GroupMembers {
-                voters: ids(voters),
-                learners: ids(learners),
-                changing: false,
-                committed: true,
-            },
-            replicas: replicas.collect(),
-        }
-    }
-
-    #[test]
-    fn a_new_broker_becomes_learner_then_voter_and_a_removed_one_leaves() {
-        let step = |view: &RaftGroupState, desired: &[u64]| next_step(view, &ids(desired));
-        let set_voters = |voters: &[u64]| ReconcileStep::SetVoters(ids(voters));
-        let three = view(&[1, 2, 3], &[], &[]);
-        assert_eq!(step(&three, &[1, 2, 3]), ReconcileStep::None);
-        assert_eq!(step(&three, &[1, 2, 3, 4]), ReconcileStep::AddLearner(BrokerId(4)));
-        let lagging = view(&[1, 2, 3], &[4], &[(4, 10)]);
-        assert_eq!(step(&lagging, &[1, 2, 3, 4]), ReconcileStep::None);
-        let ready = view(&[1, 2, 3], &[4], &[(4, 990)]);
-        assert_eq!(step(&ready, &[1, 2, 3, 4]), set_voters(&[1, 2, 3, 4]));
-        // Broker 4 replaces broker 3. It gets its vote before broker 3 loses its own.
-        assert_eq!(step(&ready, &[1, 2, 4]), set_voters(&[1, 2, 3, 4]));
-        assert_eq!(step(&view(&[1, 2, 3, 4], &[], &[]), &[1, 2, 4]), set_voters(&[1, 2, 4]));
-        let with_learner = view(&[1, 2], &[3], &[]);
-        assert_eq!(step(&with_learner, &[1, 2]), ReconcileStep::RemoveLearners(ids(&[3])));
-    }
-
-    #[test]
-    fn five_brokers_vote_and_the_rest_are_learners() {
-        let full = view(&[1, 2, 3, 4, 5], &[6], &[(6, 1000)]);
-        assert_eq!(next_step(&full, &ids(&[1, 2, 3, 4, 5, 6])), ReconcileStep::None);
-        let removed = ids(&[1, 2, 3, 4, 6]);
-        assert_eq!(
-            next_step(&full, &removed),
-            ReconcileStep::SetVoters(ids(&[1, 2, 3, 4, 5, 6])),
-            "broker 6 gets a vote before broker 5 loses its own"
-        );
-    }
+    use crate::control::replica_changes::tests::view;
 
     #[test]
     fn leaders_are_round_robin_unless_one_is_preferred() {

@@ -1,11 +1,11 @@
 //! Changes the table of streams, writes the fences that new partitions wait for, and creates the built-in streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::AUDIT_TOPIC;
-use aklight_common::{Offset, Pattern};
+use aklight_common::{BrokerId, Offset, Pattern};
 use aklight_protocol::api::StreamSettings;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,7 +21,7 @@ use crate::replication::{GroupId, Role};
 use crate::store::Store;
 use crate::streams::{
     AUDIT_STREAM, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM, STATE_TOPICS, Stream,
-    StreamChange, StreamDefinition,
+    StreamChange, StreamTable,
 };
 
 /// The backoff of the steps that wait for a leader or for other brokers.
@@ -58,13 +58,6 @@ pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), S
     ))
 }
 
-/// Returns the first voters of a new partition, with their addresses.
-pub fn initial_members(store: &Store) -> Vec<(u64, String)> {
-    let (brokers, voters) = (store.metadata.state().brokers(), store.metadata.group().voters());
-    let address = |id| brokers.get(&id).map(|info| info.peer.clone()).unwrap_or_default();
-    voters.into_iter().filter(|id| !store.is_removed(*id)).map(|id| (id.0, address(id))).collect()
-}
-
 /// Waits until the partitions of a stream accept records at this broker.
 ///
 /// # Errors
@@ -87,17 +80,29 @@ pub async fn wait_until_writable(store: &Store, stream: u64) -> Result<(), Store
 }
 
 /// Waits until this broker and a majority have closed the partitions of a deleted stream. Until then, brokers that have
-/// not learned of the deletion could acknowledge records in them.
+/// not learned of the deletion could acknowledge records in them. `before` is the table before the deletion.
 ///
 /// # Errors
 /// `Unknown` if that takes too long. The stream is deleted regardless.
-pub async fn wait_until_closed(store: &Store, stream: &Stream) -> Result<(), StoreError> {
+pub async fn wait_until_closed(
+    store: &Store,
+    before: &StreamTable,
+    stream: &Stream,
+) -> Result<(), StoreError> {
     let (deadline, version) =
         (Instant::now() + CHANGE_TIMEOUT, store.partitions.streams().version());
     let is_own = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if stream.range_of(id).is_some());
     while Instant::now() < deadline {
-        if store.partitions.select(stream.partitions()).is_empty() {
-            let voters = store.metadata.group().voters();
+        if store.partitions.select(stream.partitions()).is_empty()
+            && store.partitions.replicas(stream.partitions()).is_empty()
+        {
+            let all = store.metadata.group().voters();
+            let voters_of = |id| {
+                before
+                    .assignment(id)
+                    .map_or(all.clone(), |it| it.holders.keys().copied().map(BrokerId).collect())
+            };
+            let voters: BTreeSet<_> = stream.partitions().flat_map(voters_of).collect();
             let has_closed = async |broker| {
                 broker == store.broker
                     || store.failure_detector.is_alive(broker)
@@ -109,7 +114,14 @@ pub async fn wait_until_closed(store: &Store, stream: &Stream) -> Result<(), Sto
                         )
             };
             let closed = join_all(voters.iter().copied().map(has_closed)).await;
-            if 2 * closed.iter().filter(|it| **it).count() > voters.len() {
+            let open: BTreeSet<_> =
+                voters.iter().zip(closed).filter(|it| !it.1).map(|it| *it.0).collect();
+            // A partition whose brokers are all unreachable cannot be confirmed, and gets no records from the others.
+            let is_closed = |voters: Vec<BrokerId>| {
+                2 * voters.iter().filter(|it| open.contains(it)).count() < voters.len()
+                    || voters.iter().all(|it| !store.failure_detector.is_alive(*it))
+            };
+            if stream.partitions().map(voters_of).all(is_closed) {
                 return Ok(());
             }
         }
@@ -156,11 +168,7 @@ fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> Strea
         settings: StreamSettings::default(),
         ranges: Vec::new(),
     };
-    StreamChange::Create(Box::new(StreamDefinition {
-        stream,
-        partitions: 1,
-        members: initial_members(store),
-    }))
+    super::creation(store, stream, 1)
 }
 
 /// Raises the format version, and creates the stream `series` unless it exists.
@@ -224,7 +232,7 @@ pub async fn write_fences(store: Arc<Store>) {
         if streams.version() > version {
             (fences, version) = (streams.last_fences(), streams.version());
         }
-        let mut due = store.partitions.select(fences.keys().copied());
+        let mut due = store.partitions.replicas(fences.keys().copied());
         due.retain(|it| {
             matches!(it.group().role(), Role::Leader(_))
                 && fences[&it.id].is_none_or(|fence| fence > it.end())

@@ -23,9 +23,10 @@ use crate::client_formats::{
 };
 use crate::error::StoreError;
 use crate::metadata::ClientState;
-use crate::partition::Partition;
+use crate::partition::PartitionProxy;
+use crate::partition::lag_cache::TopicSelection;
 use crate::read::barrier::ReadScope;
-use crate::read::lag::{LagCounter, TopicSelection};
+use crate::read::lag::LagCounter;
 
 /// How long a request may count. Finished counts are cached, so the next request gets further.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -376,7 +377,7 @@ impl StoreHandle {
 /// with the lowest position.
 fn count_union(
     counter: &mut LagCounter<'_>,
-    partition: &Partition,
+    partition: &Arc<PartitionProxy>,
     mut lags: Vec<PartitionLag>,
 ) -> Result<u64, StoreError> {
     lags.sort_by_key(|lag| lag.from);

@@ -3,6 +3,8 @@
 //! A saved state is replaced only if it is still the one that was checked, so a client that saves it in between makes
 //! the request fail.
 
+use std::sync::Arc;
+
 use aklight_auth::Acl;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
@@ -10,6 +12,7 @@ use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
 use super::client_state::can_view;
 use super::consumer_lag::StoredConsumer;
 use super::{OffsetRange, StartPosition, StoreHandle};
+use crate::blocking::block_on;
 use crate::client_formats::{
     KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MqttSession, MqttSharedGroup, kafka_positions,
     parse, with_value,
@@ -17,9 +20,10 @@ use crate::client_formats::{
 use crate::control::{self, ClusterChange};
 use crate::error::StoreError;
 use crate::metadata::ClientState;
-use crate::partition::Partition;
+use crate::partition::PartitionProxy;
+use crate::partition::query::query_all;
 use crate::read::barrier::ReadScope;
-use crate::read::time_range;
+use crate::read::queries::{OffsetForTimeQuery, TopicEntry, TopicsQuery};
 use crate::streams::StreamTable;
 
 impl StoredConsumer {
@@ -38,14 +42,14 @@ impl StoredConsumer {
 }
 
 /// Returns the new position in a partition, or `None` if it does not change. `range` holds the valid positions.
-fn resolve(
+async fn resolve(
     target: &StartPosition,
-    partition: &Partition,
+    partition: &Arc<PartitionProxy>,
     OffsetRange { start, end, .. }: OffsetRange,
 ) -> Result<Option<Offset>, StoreError> {
     let offset = match target {
         StartPosition::End => end,
-        StartPosition::Time(us) => time_range::offset_for_time(partition, *us),
+        StartPosition::Time(us) => Offset(partition.query(&OffsetForTimeQuery(*us)).await?),
         StartPosition::Offset(offset) => *offset,
         StartPosition::Positions(explicit) => {
             let Some((id, offset)) = explicit.iter().find(|(id, _)| *id == partition.id) else {
@@ -85,9 +89,8 @@ impl StoreHandle {
     pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
         self.authorize_consumer(id)?;
         self.catch_up(ReadScope::All).await?;
-        let partitions = &self.store.partitions;
         let offsets =
-            partitions.positions(&partitions.all(), |it| time_range::offset_for_time(it, time_us));
+            self.offsets_for_time(self.store.partitions.proxies().to_vec(), time_us).await?;
         control::rewind_consumer(&self.store, id, &offsets).await?;
         self.audit(&format!("set the consumer {id} back"));
         let kind = Some(ConsumerKind::Native);
@@ -115,7 +118,7 @@ impl StoreHandle {
         if consumer.kind == ConsumerKind::Native {
             // All partitions are set, because the consumer may subscribe to other patterns next time.
             self.catch_up(ReadScope::All).await?;
-            let new = self.resolve_all(target, self.store.partitions.streams().partitions())?;
+            let new = self.resolve_all(target, self.store.partitions.proxies().to_vec()).await?;
             control::reset_consumer(&self.store, &consumer.id, new).await?;
         } else {
             let mut patterns = self.load_positions(&consumer)?.patterns();
@@ -130,7 +133,7 @@ impl StoreHandle {
             self.catch_up(ReadScope::Patterns(&patterns)).await?;
             let new = match consumer.kind {
                 ConsumerKind::Kafka => self.reset_kafka(old, &patterns, target).await?,
-                kind => self.reset_mqtt(kind, old, &patterns, target)?,
+                kind => self.reset_mqtt(kind, old, &patterns, target).await?,
             };
             self.update_state(key, old, Some(new)).await?;
         }
@@ -148,16 +151,16 @@ impl StoreHandle {
         self.consumer(&consumer.selector()).await
     }
 
-    fn resolve_all(
+    async fn resolve_all(
         &self,
         target: &StartPosition,
-        ids: impl IntoIterator<Item = PartitionId>,
+        partitions: Vec<Arc<PartitionProxy>>,
     ) -> Result<PartitionOffsets, StoreError> {
         let mut new = PartitionOffsets::default();
-        for partition in self.store.partitions.select(ids) {
-            let (start, end) = (partition.start(), partition.end());
+        for partition in partitions {
+            let (start, end) = (partition.start_offset(), partition.end());
             let range = OffsetRange { start, end, ..OffsetRange::default() };
-            if let Some(offset) = resolve(target, &partition, range)? {
+            if let Some(offset) = resolve(target, &partition, range).await? {
                 new.set(partition.id, offset);
             }
         }
@@ -181,7 +184,7 @@ impl StoreHandle {
             for partition in self.store.partitions.select(self.topic_layout(pattern).partitions) {
                 // A Kafka client accepts only offsets within the topic's own range.
                 let range = self.offset_range(pattern, partition.id).await?;
-                if let Some(offset) = resolve(target, &partition, range)? {
+                if let Some(offset) = resolve(target, &partition, range).await? {
                     new.set(partition.id, offset);
                     committed.insert(partition.id.0, (offset.0.cast_signed(), String::new()));
                 }
@@ -191,14 +194,14 @@ impl StoreHandle {
         with_value(old, &offsets)
     }
 
-    fn reset_mqtt(
+    async fn reset_mqtt(
         &self,
         kind: ConsumerKind,
         old: &ClientState,
         patterns: &[Pattern],
         target: &StartPosition,
     ) -> Result<ClientState, StoreError> {
-        let new = self.resolve_all(target, self.covering_partitions(patterns))?;
+        let new = self.resolve_all(target, self.store.partitions.covering(patterns)).await?;
         let is_unchanged = |(id, _): &(u32, u64)| !new.contains(PartitionId(*id));
         if kind == ConsumerKind::MqttShared {
             let mut group: MqttSharedGroup = parse(old)?;
@@ -279,13 +282,14 @@ impl StoreHandle {
                 return false;
             }
             // Offsets in a topic that was deleted, or never had a record, mean nothing.
-            let has_had_records = |partition: &Partition| {
-                let stats = partition.topics.get_including_emptied(topic);
-                stats.is_some_and(|it| it.last >= self.deleted_before(topic, partition.id).0)
-            };
             let partitions = self.store.partitions.select(self.topic_layout(pattern).partitions);
+            let has_had_records = |(partition, topics): &(Arc<PartitionProxy>, Vec<TopicEntry>)| {
+                topics.iter().any(|it| it.last >= self.deleted_before(topic, partition.id).0)
+            };
+            // The offsets count as being in use if a partition cannot be reached.
             partitions.iter().any(|it| committed.contains(it.id))
-                && partitions.iter().any(|it| has_had_records(it))
+                && block_on(query_all(partitions, &TopicsQuery::including_emptied(pattern)))
+                    .map_or(true, |it| it.iter().any(has_had_records))
         };
         let search = || {
             self.states_of_kind(KAFKA_OFFSETS).into_iter().find_map(|(key, state)| {

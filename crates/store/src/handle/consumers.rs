@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use aklight_auth::AuthError;
 use aklight_common::{Offset, PartitionId, PartitionOffsets};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::StoreHandle;
 use crate::error::StoreError;
@@ -47,11 +47,17 @@ impl StoreHandle {
             if persistent && let Some(positions) = metadata.resume_positions(id).await? {
                 return Ok::<_, StoreError>(positions);
             }
-            let caught_up = barrier::catch_up(partitions, ReadScope::All, APPEND_TIMEOUT).await;
+            // Only a persistent consumer keeps these positions, so an unreachable stream need not stop the others.
+            let scope = if persistent || self.is_local(ReadScope::All) {
+                ReadScope::All
+            } else {
+                ReadScope::Patterns(&[])
+            };
+            let caught_up = barrier::catch_up(partitions, scope, APPEND_TIMEOUT).await;
             caught_up.map_err(|error| {
                 StoreError::Unavailable(format!("the end of the log is not known: {error}"))
             })?;
-            let ends = partitions.ends();
+            let ends = partitions.ends(&partitions.proxies());
             if persistent { Ok(metadata.register(id, ends).await?) } else { Ok(ends) }
         };
         let id: Arc<str> = id.into();
@@ -133,7 +139,7 @@ impl RegisteredConsumer {
         if offset >= replica.end()
             // Wait for this broker's log to catch up before refusing the offset. The client may have read the
             // record from another broker, whose log is further ahead.
-            && let Err(error) = replica.group().barrier(barrier::SHORT_READ_TIMEOUT).await
+            && let Some(Err(error)) = Box::pin(barrier::confirm(std::slice::from_ref(&replica), Instant::now() + barrier::SHORT_READ_TIMEOUT)).await.pop()
             && offset >= replica.end()
         {
             return Err(StoreError::Unavailable(format!(
@@ -144,7 +150,7 @@ impl RegisteredConsumer {
         if offset >= end {
             return Err(StoreError::OutOfRange(format!(
                 "partition {partition} has no offset {offset} yet: the first one kept is {}, the next to be written {end}",
-                replica.start()
+                replica.start_offset()
             )));
         }
         if self.persistent.is_none() {

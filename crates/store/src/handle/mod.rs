@@ -22,6 +22,7 @@
 //! trust each other, because each of them has the secret from which every key is derived.
 
 mod accounts;
+mod backup;
 mod client_state;
 mod consumer_lag;
 mod consumer_reset;
@@ -46,13 +47,14 @@ pub use consumers::RegisteredConsumer;
 pub use offsets::{CreateTimeRange, OffsetRange};
 pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 pub use topics::{StartPosition, TopicLayout};
 
 use crate::control::{self, ClusterChange};
 use crate::error::StoreError;
 use crate::metadata::FORMAT_HEADERS;
-use crate::partition::{AppendOutcome, Partition};
+use crate::partition::{AppendOutcome, PartitionProxy, PartitionState};
 use crate::read::{barrier, latest};
 use crate::store::Store;
 use crate::streams::Stream;
@@ -76,19 +78,25 @@ pub struct PartitionView {
     pub start: Offset,
     /// The high watermark.
     pub end: Offset,
-    /// The size of the local replica of the partition, in bytes.
+    /// The size of one replica of the partition, in bytes.
     pub bytes: u64,
+    /// The size of the partition's records in the object store, in bytes.
+    pub remote_bytes: u64,
+    /// Whether this broker has a complete replica. Otherwise the other fields are those that another broker last reported.
+    pub is_local: bool,
 }
 
 impl PartitionView {
-    fn of(partition: &Partition) -> Self {
-        let leader = partition.group().role().leader(partition.peers.me());
+    fn of(partition: &PartitionProxy) -> Self {
+        let PartitionState { start, end, bytes, remote_bytes, leader, .. } = partition.state();
         Self {
             id: partition.id,
-            leader,
-            start: partition.start(),
-            end: partition.end(),
-            bytes: partition.bytes(),
+            leader: leader.map(BrokerId),
+            start: Offset(start),
+            end: Offset(end),
+            bytes,
+            remote_bytes,
+            is_local: partition.is_local(),
         }
     }
 }
@@ -125,11 +133,12 @@ impl StoreHandle {
     }
 
     /// Returns the highest sequence number of a producer in the local replica of a partition, or 0 if it has none.
-    /// Returns `None` if the partition may have evicted the producer. The producer may then begin with any number.
+    /// Returns `None` if the partition may have evicted the producer, which may then begin with any number, or if it is on
+    /// other brokers.
     #[must_use]
     pub fn highest_sequence(&self, producer: &str, partition: PartitionId) -> Option<u64> {
         let replica = self.store.partitions.get(partition);
-        replica.map_or(Some(0), |replica| replica.highest_sequence(producer))
+        replica.map_or(Some(0), |proxy| proxy.local()?.highest_sequence(producer))
     }
 
     /// Checks that the principal may write to a topic. A [`BatchWriter`] checks this too. A protocol server calls this
@@ -243,7 +252,7 @@ impl StoreHandle {
         key: &[u8],
         payload: &[u8],
     ) -> Result<Offset, StoreError> {
-        let newest = latest::find_latest(&self.store.partitions, std::slice::from_ref(earlier));
+        let newest = latest::find_latest(&self.store.partitions, vec![earlier.clone()]).await?;
         let newest = newest.into_iter().max_by_key(|newest| newest.time_us);
         let partition = newest.map(|newest| newest.partition);
         self.write_to(partition, Record::new(topic, key, payload)).await
@@ -305,10 +314,43 @@ impl StoreHandle {
         alive.map(|(id, info)| (id, info.kafka)).collect()
     }
 
-    /// Returns the partitions, as this broker sees them.
+    /// Returns the partitions of which this broker has a complete replica.
     #[must_use]
-    pub fn partitions(&self) -> Vec<PartitionView> {
-        self.store.partitions.all().iter().map(|partition| PartitionView::of(partition)).collect()
+    pub fn local_partitions(&self) -> Vec<PartitionView> {
+        let proxies = self.store.partitions.proxies();
+        proxies.iter().filter(|it| it.is_local()).map(|it| PartitionView::of(it)).collect()
+    }
+
+    /// Returns the brokers that have a complete replica of a partition, or `None` if every broker has one.
+    #[must_use]
+    pub fn replicas_of(&self, id: PartitionId) -> Option<Vec<BrokerId>> {
+        Some(
+            self.store
+                .partitions
+                .streams()
+                .assignment(id)?
+                .replicas
+                .iter()
+                .copied()
+                .map(BrokerId)
+                .collect(),
+        )
+    }
+
+    /// Whether a partition is open, and has no complete replica on this broker.
+    #[must_use]
+    pub fn is_remote(&self, id: PartitionId) -> bool {
+        self.store.partitions.get(id).is_some_and(|it| !it.is_local())
+    }
+
+    /// Whether this broker has a complete replica of every partition in `scope`, by its own metadata.
+    #[must_use]
+    pub fn is_local(&self, scope: barrier::ReadScope<'_>) -> bool {
+        let partitions = &self.store.partitions;
+        scope
+            .resolve(&partitions.streams())
+            .into_iter()
+            .all(|id| partitions.get(id).is_some_and(|it| it.is_local()))
     }
 
     /// Returns one partition, or `None` if it does not exist or this broker has not opened it yet.
@@ -325,9 +367,7 @@ impl StoreHandle {
         // Every broker writes its own metrics to the stream `series`. They alone do not make it visible.
         let has_records = |claim: &Pattern| {
             !claim.as_str().starts_with('$')
-                && partitions
-                    .get(id)
-                    .is_some_and(|it| it.topics.search(claim).flatten().next().is_some())
+                && partitions.get(id).is_some_and(|it| it.state().has_client_topics)
         };
         let is_readable = |stream: &Arc<Stream>| {
             stream.topics.iter().any(|claim| {
@@ -347,13 +387,17 @@ impl StoreHandle {
         let wait = barrier::SHORT_READ_TIMEOUT;
         let has_all =
             barrier::catch_up(&self.store.partitions, barrier::ReadScope::All, wait).await.is_ok();
-        let partitions = self.store.partitions.all();
+        let partitions = self.store.partitions.proxies();
         let caught_up = match has_all {
             true => vec![true; partitions.len()],
             // The elections have had their time, so this needs only one round trip.
-            false => barrier::caught_up(&partitions, wait / 4).await,
+            false => barrier::confirm(&partitions, Instant::now() + wait / 4)
+                .await
+                .iter()
+                .map(Result::is_ok)
+                .collect(),
         };
-        let view = |(partition, is_caught_up): (&Arc<Partition>, bool)| {
+        let view = |(partition, is_caught_up): (&Arc<PartitionProxy>, bool)| {
             let view = PartitionView::of(partition);
             PartitionView { leader: view.leader.filter(|_| is_caught_up), ..view }
         };

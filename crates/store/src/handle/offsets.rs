@@ -3,17 +3,20 @@
 //! The topics of a stream share the offsets of its partitions, so the offsets of one topic have gaps. Such a topic ends
 //! after its own last record, not at the end of the partition. A topic with a stream of its own has all offsets.
 
+use std::collections::BTreeMap;
+
 use aklight_common::record::{RawRecord, Record};
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::StoreHandle;
 use crate::error::StoreError;
-use crate::partition::newest_retained;
+use crate::partition::query::query_all;
 use crate::partition::retained::original;
-use crate::partition::topics::TopicStats;
+use crate::read::queries::{RetainedPosition, RetainedQuery, TopicsQuery};
+use crate::read::reader;
+use crate::read::remote::read_at_positions;
 use crate::read::scan::{TopicFilter, TopicScan};
-use crate::read::{RecordSink, reader};
 
 /// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has never had
 /// such a record.
@@ -55,41 +58,34 @@ impl StoreHandle {
         if pattern.as_literal().is_some()
             && streams.for_partition(id).and_then(|it| it.single_topic()) == pattern.as_literal()
         {
-            let start = partition.start();
+            let start = partition.start_offset();
             return Ok(OffsetRange { start, end: partition.end(), lost_before: start });
         }
         let mut range = OffsetRange::default();
-        let mut extend_range = |stats: TopicStats| {
-            range.end = range.end.max(Offset(stats.last + 1));
-            range.lost_before = range.lost_before.max(Offset(stats.lost_before));
-        };
-        let mut deleted_before = Offset(0);
-        if let Some(topic) = pattern.as_literal() {
-            partition.topics.get_including_emptied(topic).into_iter().for_each(extend_range);
-            deleted_before = self.deleted_before(topic, id);
-        } else {
-            for topics in partition.topics.search(pattern) {
-                let readable = topics.into_iter().filter(|(it, _)| acl.can_read(it.as_bytes()));
-                readable.for_each(|(_, stats)| extend_range(stats));
-                tokio::task::yield_now().await;
+        for entry in partition.query(&TopicsQuery::including_emptied(pattern)).await? {
+            if acl.can_read(entry.topic.as_bytes()) {
+                range.end = range.end.max(Offset(entry.last + 1));
+                range.lost_before = range.lost_before.max(Offset(entry.lost_before));
             }
         }
-        let start = partition.start().max(deleted_before).max(range.lost_before);
+        let deleted_before =
+            pattern.as_literal().map_or(Offset(0), |topic| self.deleted_before(topic, id));
+        let start = partition.start_offset().max(deleted_before).max(range.lost_before);
         Ok(OffsetRange { start: start.min(range.end), ..range })
     }
 
-    /// Waits until one of these partitions has grown beyond its offset in `ends`, or is deleted. Unlike
+    /// Waits until one of these partitions has grown beyond its offset in `ends`, or has no replica here. Unlike
     /// [`Self::commits`], it is not woken by the records of other partitions.
     pub async fn wait_for_records(&self, ends: &PartitionOffsets) {
         let mut waits = FuturesUnordered::new();
         for (id, end) in ends.iter() {
-            let Some(partition) = self.store.partitions.get(id) else { return };
+            let Some(partition) = self.store.partitions.local(id) else { return };
             waits.push(async move { partition.wait_for_offset(end.next()).await });
         }
         let mut streams = self.store.partitions.watch_streams();
         loop {
             let table = streams.borrow_and_update().clone();
-            if ends.iter().any(|(id, _)| table.is_deleted(id)) {
+            if ends.iter().any(|(id, _)| table.is_revoked(id, self.store.broker)) {
                 return;
             }
             tokio::select! {
@@ -104,13 +100,15 @@ impl StoreHandle {
     /// after them, their size, and their highest [`RawRecord::create_time_ms`]. Deleted records are skipped.
     ///
     /// # Errors
-    /// When there is no such partition, or it cannot be read.
+    /// When this broker has no replica of the partition, or it cannot be read.
     pub fn create_time_range(
         &self,
         (partition, from): (PartitionId, Offset),
         bytes_max: usize,
     ) -> Result<CreateTimeRange, StoreError> {
-        let partition = self.store.partitions.find(partition)?;
+        let moved =
+            || StoreError::Unavailable(format!("partition {partition} has moved to other brokers"));
+        let partition = self.store.partitions.find(partition)?.local().ok_or_else(moved)?;
         let end = partition.end().max(from);
         let mut range = CreateTimeRange { end, bytes: 0, time_ms_max: i64::MIN };
         let batches = match reader::read_with_byte_limit(&partition, from, end, bytes_max) {
@@ -178,54 +176,48 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal's credential was revoked, or a partition cannot be read.
-    pub fn read_at(
+    pub async fn read_at(
         &self,
         positions: &[(PartitionId, Offset)],
-        sink: RecordSink<'_>,
+        mut sink: impl FnMut(PartitionId, Offset, &Record<'_>),
     ) -> Result<(), StoreError> {
         let acl = self.principal.acl()?;
-        let mut positions = positions.to_vec();
-        positions.sort_unstable();
-        for in_partition in positions.chunk_by(|one, next| one.0 == next.0) {
-            let Some(partition) = self.store.partitions.get(in_partition[0].0) else { continue };
-            let offsets: Vec<_> = in_partition.iter().map(|(_, offset)| *offset).collect();
-            reader::read_at_offsets(
-                &partition,
-                &offsets,
-                &mut |id, offset, record: &Record<'_>| {
-                    let record = original(record);
-                    if acl.can_read(record.topic.as_bytes()) {
-                        sink(id, offset, &record);
-                    }
-                },
-            )?;
-        }
-        Ok(())
+        let reading =
+            read_at_positions(&self.store.partitions, positions.to_vec(), |id, offset, record| {
+                let record = original(record);
+                if acl.can_read(record.topic.as_bytes()) {
+                    sink(id, offset, &record);
+                }
+            });
+        reading.await
     }
 
     /// Finds the retained record (as in MQTT) of each topic that matches `pattern`. Only records that were first stored
     /// before `ends` (an offset for each partition) count. Each item holds the record's partition, its original offset,
     /// and its current offset, which differ only if an older release has copied the record. Pass the current offset to [`Self::read_at`].
-    #[must_use]
-    pub fn retained(
+    ///
+    /// # Errors
+    /// When a partition cannot be reached.
+    pub async fn retained(
         &self,
         pattern: &Pattern,
         ends: &PartitionOffsets,
-    ) -> Vec<(PartitionId, Offset, Offset)> {
-        let (partitions, mut found) = (&self.store.partitions, Vec::new());
-        let streams = partitions.streams();
-        for partition in partitions.covering(std::slice::from_ref(pattern)) {
-            for (topic, entry) in partition.retained().matching(pattern) {
-                let is_newest = || {
-                    let newest =
-                        newest_retained(&partitions.related(streams.for_topic(&topic)), &topic);
-                    newest.is_some_and(|(id, _)| id == partition.id)
-                };
-                if !entry.is_cleared && entry.first < ends.get(partition.id).0 && is_newest() {
-                    found.push((partition.id, Offset(entry.first), Offset(entry.current)));
-                }
+    ) -> Result<Vec<(PartitionId, Offset, Offset)>, StoreError> {
+        let (query, mut newest) = (RetainedQuery(vec![pattern.clone()]), BTreeMap::new());
+        for (partition, entries) in
+            query_all(self.store.partitions.covering(&query.0), &query).await?
+        {
+            for RetainedPosition { topic, first, current, time_us, is_cleared } in entries {
+                let is_sent = !is_cleared && first < ends.get(partition.id).0;
+                let entry = (
+                    time_us,
+                    partition.id,
+                    is_sent.then_some((partition.id, Offset(first), Offset(current))),
+                );
+                newest.entry(topic).and_modify(|known| *known = entry.max(*known)).or_insert(entry);
+                tokio::task::consume_budget().await;
             }
         }
-        found
+        Ok(newest.into_values().filter_map(|(.., position)| position).collect())
     }
 }

@@ -20,7 +20,7 @@ use aklight_common::queue::{
 use aklight_common::record::{Record, RecordAttributes};
 use aklight_common::{Offset, Pattern};
 use aklight_queue::{IdRange, QueueEvent, SendOptions};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::StoreHandle;
 use crate::error::StoreError;
@@ -82,7 +82,11 @@ impl StoreHandle {
     pub async fn queues(&self) -> Result<Vec<QueueView>, StoreError> {
         let acl = self.principal.acl()?;
         if self.queues_enabled() {
-            barrier::caught_up(&self.store.partitions.default, SHORT_READ_TIMEOUT).await;
+            barrier::confirm_replicas(
+                self.store.partitions.default.iter().collect(),
+                Instant::now() + SHORT_READ_TIMEOUT,
+            )
+            .await;
         }
         let mut views = Vec::new();
         for partition in &self.store.partitions.default {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_auth::Acl;
 use aklight_common::record::Record;
@@ -13,15 +14,20 @@ use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use tokio::sync::watch;
 
 use super::StoreHandle;
+use crate::blocking::block_on;
 use crate::error::StoreError;
-use crate::partition::Partition;
+use crate::partition::query::query_all;
+use crate::partition::{Partition, PartitionProxy};
 use crate::read::barrier::{READ_TIMEOUT, ReadScope};
 use crate::read::latest::{self, LatestRecord, LatestRecords};
 use crate::read::pattern_watch::PatternWatch;
+use crate::read::queries::{
+    BarrierQuery, BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery, TopicEntry, TopicsQuery,
+};
 use crate::read::scan::{TopicFilter, TopicScan};
 use crate::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
 use crate::read::time_range::{self, TopicSet};
-use crate::read::{RecordSink, barrier, reader};
+use crate::read::{RecordSink, barrier, reader, remote};
 
 impl StoreHandle {
     /// Checks that the principal may read at least one topic that one of the patterns could match. Returns the
@@ -61,8 +67,11 @@ impl StoreHandle {
     /// Waits until this broker has caught up, so that it can return every record that any broker has already
     /// acknowledged or delivered to a client. If that cannot be confirmed within two seconds, the wait ends, and
     /// reads return the records that this broker has.
-    pub async fn read_barrier(&self, scope: ReadScope<'_>) {
-        barrier::read_barrier(&self.store.partitions, scope).await;
+    ///
+    /// # Errors
+    /// `Unavailable` if a partition of which this broker has no replica cannot be reached.
+    pub async fn read_barrier(&self, scope: ReadScope<'_>) -> Result<(), StoreError> {
+        barrier::read_barrier(&self.store.partitions, scope).await
     }
 
     /// Like [`Self::read_barrier`], but fails if that cannot be confirmed.
@@ -80,10 +89,20 @@ impl StoreHandle {
         self.store.partitions.commits.subscribe()
     }
 
+    /// Makes [`Self::commits`] change without delay when a partition on another broker gets a record after its offset in
+    /// `positions`. Call it before each wait.
+    pub fn poll_remote(&self, positions: &PartitionOffsets) {
+        let remote = self.store.partitions.select(positions.iter().map(|(id, _)| id));
+        remote
+            .iter()
+            .filter(|it| !it.is_local())
+            .for_each(|it| remote::prefetch(it, positions.get(it.id).max(it.end())));
+    }
+
     /// Returns the high watermark of each partition that may hold records for one of the patterns.
     #[must_use]
     pub fn ends(&self, patterns: &[Pattern]) -> PartitionOffsets {
-        self.store.partitions.positions(&self.store.partitions.covering(patterns), Partition::end)
+        self.store.partitions.ends(&self.store.partitions.covering(patterns))
     }
 
     /// Returns the partitions that may hold records for one of the patterns, in the order of their ids.
@@ -174,49 +193,55 @@ impl StoreHandle {
     /// its newest record.
     ///
     /// # Errors
-    /// When the principal may read none of these topics.
-    pub fn latest(&self, patterns: &[Pattern]) -> Result<Vec<LatestRecord>, StoreError> {
-        Ok(latest::find_latest(&self.store.partitions, &self.readable(patterns)?))
+    /// When the principal may read none of these topics, or a partition cannot be reached.
+    pub async fn latest(&self, patterns: &[Pattern]) -> Result<LatestRecords, StoreError> {
+        latest::find_latest(&self.store.partitions, self.readable(patterns)?).await
     }
 
-    /// Like [`Self::latest`], but for async tasks: it works in short steps, and other tasks can run between two steps.
+    /// Like [`Self::latest`], for synchronous code.
     ///
     /// # Errors
-    /// When the principal may read none of these topics.
-    pub async fn latest_yielding(&self, pattern: &Pattern) -> Result<LatestRecords, StoreError> {
-        let acl = self.authorize_read(std::slice::from_ref(pattern))?;
-        let mut records = LatestRecords::default();
-        for partition in &self.store.partitions.covering(std::slice::from_ref(pattern)) {
-            for mut topics in partition.topics.search(pattern) {
-                topics.retain(|(topic, _)| acl.can_read(topic.as_bytes()));
-                records.add(partition, topics);
-                tokio::task::yield_now().await;
-            }
-        }
-        Ok(records)
+    /// Those of [`Self::latest`].
+    pub fn blocking_latest(&self, patterns: &[Pattern]) -> Result<Vec<LatestRecord>, StoreError> {
+        Ok(block_on(self.latest(patterns))?.into_iter().collect())
     }
 
     /// Passes the records in `latest` to `sink`, in the order of the log. Returns the number of records passed. A
     /// record is left out if it was corrupt or if retention has deleted it in the meantime.
     ///
     /// # Errors
-    /// When a disk read fails, or a stored record cannot be decoded.
-    pub fn read_latest(
+    /// When a partition cannot be read, or a stored record cannot be decoded.
+    pub async fn read_latest(
+        &self,
+        latest: &[LatestRecord],
+        mut sink: impl FnMut(PartitionId, Offset, &Record<'_>),
+    ) -> Result<u64, StoreError> {
+        // The permissions are checked again, because they may be revoked during a long listing.
+        let (acl, mut count) = (self.principal.acl()?, 0);
+        let positions = latest.iter().map(|latest| (latest.partition, latest.offset)).collect();
+        let reading = remote::read_at_positions(
+            &self.store.partitions,
+            positions,
+            |partition, offset, record| {
+                if acl.can_read(record.topic.as_bytes()) {
+                    sink(partition, offset, record);
+                    count += 1;
+                }
+            },
+        );
+        reading.await.map(|()| count)
+    }
+
+    /// Like [`Self::read_latest`], for synchronous code.
+    ///
+    /// # Errors
+    /// Those of [`Self::read_latest`].
+    pub fn blocking_read_latest(
         &self,
         latest: &[LatestRecord],
         sink: RecordSink<'_>,
     ) -> Result<u64, StoreError> {
-        // The permissions are checked again, because they may be revoked during a long listing.
-        let (acl, mut hidden) = (self.principal.acl()?, 0);
-        let partitions = &self.store.partitions;
-        let found = latest::read_latest(partitions, latest, &mut |partition, offset, record| {
-            if acl.can_read(record.topic.as_bytes()) {
-                sink(partition, offset, record);
-            } else {
-                hidden += 1;
-            }
-        })?;
-        Ok(found - hidden)
+        block_on(self.read_latest(latest, sink))
     }
 
     /// Returns the topics that match a pattern, each with its number of records.
@@ -224,19 +249,31 @@ impl StoreHandle {
     /// # Errors
     /// When the principal may read none of these topics.
     pub async fn topics(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
-        let acl = self.authorize_read(std::slice::from_ref(pattern))?;
         let mut counts = BTreeMap::new();
-        for partition in &self.store.partitions.covering(std::slice::from_ref(pattern)) {
-            for topics in partition.topics.search(pattern) {
-                for (topic, stats) in topics {
-                    if acl.can_read(topic.as_bytes()) {
-                        *counts.entry(topic).or_default() += stats.records;
-                    }
-                }
-                tokio::task::yield_now().await;
+        self.visit_topics(pattern, |_, entry| {
+            *counts.entry(entry.topic).or_default() += entry.records
+        })
+        .await?;
+        Ok(counts)
+    }
+
+    /// Passes the readable topics that match a pattern to `visit`, once for each partition that has them.
+    pub(super) async fn visit_topics(
+        &self,
+        pattern: &Pattern,
+        mut visit: impl FnMut(&PartitionProxy, TopicEntry),
+    ) -> Result<(), StoreError> {
+        let patterns = std::slice::from_ref(pattern);
+        let (acl, covering) =
+            (self.authorize_read(patterns)?, self.store.partitions.covering(patterns));
+        for (partition, topics) in query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?
+        {
+            for entry in topics.into_iter().filter(|it| acl.can_read(it.topic.as_bytes())) {
+                visit(&partition, entry);
+                tokio::task::consume_budget().await;
             }
         }
-        Ok(counts)
+        Ok(())
     }
 
     /// Returns the start positions for a scan that begins at a given offset. The scan covers either one
@@ -244,7 +281,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When there is no such partition, or the offset was deleted.
-    pub fn start_positions(
+    pub async fn start_positions(
         &self,
         pattern: &Pattern,
         partition: Option<PartitionId>,
@@ -258,20 +295,19 @@ impl StoreHandle {
             }
             Some(id) => vec![partitions.find(id)?],
         };
-        let deleted =
-            selected.iter().filter(|it| offset < it.start() && it.may_have_lost(pattern, offset));
-        let deleted: Vec<_> = deleted
-            .map(|partition| {
-                let (id, start) = (partition.id, partition.start());
-                format!("the start offset of partition {id} is {start}")
-            })
-            .collect();
+        let mut deleted = Vec::new();
+        for partition in &selected {
+            let (id, start) = (partition.id, partition.start_offset());
+            if offset < start && partition.query(&LossQuery(pattern.clone(), offset.0)).await? {
+                deleted.push(format!("the start offset of partition {id} is {start}"));
+            }
+        }
         if !deleted.is_empty() {
             return Err(StoreError::OutOfRange(deleted.join("; ")));
         }
         Ok(selected
             .into_iter()
-            .map(|partition| (partition.id, offset.max(partition.start())))
+            .map(|partition| (partition.id, offset.max(partition.start_offset())))
             .collect())
     }
 
@@ -303,14 +339,31 @@ impl StoreHandle {
     ) -> Result<Offset, StoreError> {
         let (patterns, partition) =
             (self.readable(patterns)?, self.store.partitions.find(partition)?);
-        let (start, end) = (partition.start(), partition.end());
+        if !partition.is_local() {
+            block_on(partition.query(&BarrierQuery))?;
+        }
+        let (start, end) = (partition.start_offset(), partition.end());
         if !(start..=end).contains(&from) {
             let text = format!("partition {} has the offsets {start} to {end}", partition.id);
             return Err(StoreError::OutOfRange(text));
         }
         let mut next = from;
         while next < end && budget > 0 {
-            let batches = reader::read(&partition, next, end)?;
+            let batches = match partition.local() {
+                Some(local) => reader::read(&local, next, end)?,
+                None => {
+                    let query = BatchesQuery {
+                        offsets: next.0..end.0,
+                        pattern: None,
+                        wait: Duration::ZERO,
+                    };
+                    block_on(partition.query(&query))?
+                        .0
+                        .into_iter()
+                        .map(EncodedBatch::into_batch)
+                        .collect()
+                }
+            };
             if batches.is_empty() {
                 return Ok(end);
             }
@@ -340,31 +393,59 @@ impl StoreHandle {
         since_us: u64,
         budget: usize,
     ) -> Result<TimeRangeReader, StoreError> {
-        let patterns = &self.readable(patterns)?;
-        let prepare = |partition: Arc<Partition>| {
-            let topics = TopicSet::from_patterns(&partition, patterns, since_us, &|_| true);
-            (partition, topics, budget)
+        let patterns = self.readable(patterns)?;
+        let prepare = |proxy: Arc<PartitionProxy>| {
+            let source = match proxy.local() {
+                Some(local) => TimeRangeSource::Local(
+                    Box::new(TopicSet::from_patterns(&local, &patterns, since_us, &|_| true)),
+                    local,
+                ),
+                None => TimeRangeSource::Remote(proxy),
+            };
+            (source, budget)
         };
-        Ok(TimeRangeReader(
-            self.store.partitions.covering(patterns).into_iter().map(prepare).collect(),
-        ))
+        let sources = self.store.partitions.covering(&patterns).into_iter().map(prepare).collect();
+        Ok(TimeRangeReader { patterns, sources })
     }
 }
 
-/// A reader that selects records by time period. For each partition, the reader holds the topics to read and the number
-/// of bytes that may still be read.
-pub struct TimeRangeReader(pub(super) Vec<(Arc<Partition>, TopicSet, usize)>);
+enum TimeRangeSource {
+    Local(Box<TopicSet>, Arc<Partition>),
+    Remote(Arc<PartitionProxy>),
+}
+
+/// A reader that selects records by time period.
+pub struct TimeRangeReader {
+    patterns: Vec<Pattern>,
+    /// The partitions, each with the number of bytes that may still be read.
+    sources: Vec<(TimeRangeSource, usize)>,
+}
 
 impl TimeRangeReader {
     /// Passes the records that arrived within a period (microseconds since the Unix epoch) to `sink`, ordered by
-    /// partition and offset. Returns whether all records of the period were read.
+    /// partition and offset. Returns whether all records of the period were read. It may block.
     ///
     /// # Errors
-    /// When a disk read fails.
+    /// When a partition cannot be read.
     pub fn read(&mut self, range: &Range<u64>, sink: RecordSink<'_>) -> Result<bool, StoreError> {
         let mut complete = true;
-        for (partition, topics, budget) in &mut self.0 {
-            complete &= time_range::read_range(partition, topics, range.clone(), budget, sink)?;
+        for (source, budget) in &mut self.sources {
+            complete &= match source {
+                TimeRangeSource::Local(topics, partition) => {
+                    time_range::read_range(partition, topics, range.clone(), budget, sink)?
+                }
+                TimeRangeSource::Remote(proxy) => {
+                    let query = TimeRangeQuery {
+                        patterns: self.patterns.clone(),
+                        times_us: range.clone(),
+                        budget: *budget,
+                    };
+                    let (page, is_complete, left) = block_on(proxy.query(&query))?;
+                    *budget = left;
+                    page.visit(|offset, record| sink(proxy.id, offset, record))
+                        .map(|()| is_complete)?
+                }
+            };
         }
         Ok(complete)
     }

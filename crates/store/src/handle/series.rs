@@ -8,13 +8,15 @@ use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, series};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::StoreHandle;
+use crate::blocking::{block_on, run_cancellable};
 use crate::error::StoreError;
+use crate::history::remote_series::RemoteSeries;
 use crate::history::{HistoryReader, RejectedPoints, SampleBatch};
+use crate::partition::query::query_all;
 use crate::read::barrier::ReadScope;
-use crate::replication::spawn_blocking_io;
+use crate::series::queries::SampleAtQuery;
 use crate::series::{self as stores, kind, put_field_key, sample_patterns};
 use crate::store::Store;
 use crate::writer::BatchWriter;
@@ -28,19 +30,9 @@ const THROTTLE_SECONDS_MAX: u64 = 8;
 /// The records of a request are stored in chunks of about this size, so that other clients are served between them.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// Runs blocking work on another thread. Its token is cancelled if the returned future is dropped.
-async fn run_cancellable<T: Send + 'static>(
-    work: impl FnOnce(CancellationToken) -> T + Send + 'static,
-) -> Result<T, StoreError> {
-    let cancelled = CancellationToken::new();
-    let _cancel_on_drop = cancelled.clone().drop_guard();
-    spawn_blocking_io(move || Ok(work(cancelled)))
-        .await
-        .map_err(|error| StoreError::Internal(format!("the request has failed: {error}")))
-}
-
 async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError> {
-    let mut behind = store.partitions.covering(patterns);
+    let mut behind: Vec<_> =
+        store.partitions.covering(patterns).iter().filter_map(|it| it.local()).collect();
     behind.retain(|partition| {
         partition.series().has_samples_from(partition.series().tsdb.next_offset())
     });
@@ -89,22 +81,37 @@ impl StoreHandle {
     }
 
     /// Stores the samples that `decode` adds to a batch, on another thread. Returns the rejections. All other samples
-    /// are stored.
+    /// are stored. If a partition of the series is on other brokers, `decode` is called twice.
     ///
     /// # Errors
     /// The error of `decode`. `Invalid` if the request is too large for the account's limit on bytes. Otherwise, when it
     /// is not certain that the samples are stored. The request may then be sent again.
     pub async fn store_samples<E: From<StoreError> + Send + 'static>(
         &self,
-        decode: impl FnOnce(&mut SampleBatch) -> Result<(), E> + Send + 'static,
+        decode: impl Fn(&mut SampleBatch) -> Result<(), E> + Send + 'static,
     ) -> Result<RejectedPoints, E> {
         let (store, topics) =
             (&self.store, Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX))));
         catch_up_in_time(store, &topics).await?;
-        let mut batch = SampleBatch::new(store.clone(), self.principal.clone());
-        let decoded =
-            run_cancellable(move |_| decode(&mut batch).map(|()| (batch.take_records(), batch)))
-                .await?;
+        let has_remote = store.partitions.covering(&topics).iter().any(|it| !it.is_local());
+        let (shared, principal) = (store.clone(), self.principal.clone());
+        let decoded = run_cancellable(move |_| {
+            let mut remote = RemoteSeries::default();
+            if has_remote {
+                let mut lookup = SampleBatch::for_lookup(shared.clone(), principal.clone());
+                decode(&mut lookup)?;
+                remote = lookup.remote;
+                let fetched = block_on(async { timeout(CATCH_UP_TIMEOUT, remote.fetch()).await });
+                fetched.unwrap_or_else(|_| {
+                    Err(StoreError::Unavailable(
+                        "another broker does not respond: try again".to_owned(),
+                    ))
+                })?;
+            }
+            let mut batch = SampleBatch::new(shared, principal, remote);
+            decode(&mut batch).map(|()| (batch.take_records(), batch))
+        })
+        .await?;
         let (records, batch) = decoded.inspect_err(|_| store.recent_metadata.clear())?;
         Box::pin(self.write_sample_records(&records))
             .await
@@ -132,17 +139,14 @@ impl StoreHandle {
         self.authorize_write(topic)?;
         let patterns = Vec::from_iter(Pattern::new(topic));
         self.strict_read_barrier(ReadScope::Patterns(&patterns)).await?;
-        catch_up_in_time(&self.store, &patterns).await?;
-        let (partitions, mut key) = (self.store.partitions.for_topics(&[topic]), String::new());
+        let (partitions, mut key) = (&self.store.partitions, String::new());
         put_field_key(&mut key, topic, VALUE, kind::NUMBER);
-        let has_conflict = run_cancellable(move |_| {
-            partitions.iter().try_fold(false, |found, partition| {
-                let stored = partition.series().tsdb.samples(&key, ms..=ms)?;
-                Ok::<_, StoreError>(found || stored.values.iter().any(|stored| *stored != value))
-            })
-        })
-        .await??;
-        if has_conflict {
+        let related = partitions.select(partitions.streams().for_topic(topic).related_partitions());
+        let mut stored = query_all(related, &SampleAtQuery(key, ms))
+            .await?
+            .into_iter()
+            .filter_map(|(_, value)| value);
+        if stored.any(|stored| stored != value) {
             return Err(StoreError::Refused(format!(
                 "{topic} already has another value at this time, and the history cannot be changed: send another ts"
             )));
@@ -191,7 +195,8 @@ impl StoreHandle {
             .authorize(action, "admin #", |acl| acl.has(Permission::Admin, &Pattern::all()))?;
         self.audit(action);
         self.strict_read_barrier(ReadScope::Patterns(&sample_patterns())).await?;
-        let partitions = self.store.partitions.covering(&sample_patterns());
+        let partitions =
+            self.store.partitions.replicas(self.covering_partitions(&sample_patterns()));
         // The task holds the locks until its work has ended, even if the request is cancelled.
         let task = tokio::spawn(async move {
             for partition in &partitions {

@@ -244,7 +244,7 @@ impl StoreHandle {
         let covered_ms: i64 = days.values().map(|(first, last)| last - first).sum();
         let series_bytes_per_day = (covered_ms >= ESTIMATE_AFTER_MS)
             .then(|| (series_bytes as f64 * DAY_MS as f64 / covered_ms as f64) as u64);
-        let series_bytes_max = series.bytes_max_on(stats);
+        let series_bytes_max = series.bytes_max_on(stats, self.has_object_store());
         Ok(StorageView {
             retention: RetentionSetting {
                 series_ms: series.retention.and_then(|it| it.as_millis().try_into().ok()),

@@ -12,14 +12,16 @@ use aklight_auth::{Acl, Permission};
 use aklight_common::quota::QuotaUsage;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::api::{NewStream, StreamPartitionView, StreamSettings, StreamView};
+use tokio::time::Instant;
 
 use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
-use crate::metadata::FORMAT_STREAMS;
+use crate::metadata::{FORMAT_PLACEMENT, FORMAT_STREAMS};
+use crate::read::barrier;
 use crate::read::barrier::{READ_TIMEOUT, ReadScope};
-use crate::retention::release_superseded;
-use crate::streams::{ACCOUNT_PARTITIONS_MAX, Stream, StreamChange, StreamDefinition, StreamTable};
+use crate::retention::release_older;
+use crate::streams::{ACCOUNT_PARTITIONS_MAX, REPLICAS_DEFAULT, Stream, StreamChange, StreamTable};
 
 fn has_all(acl: &Acl, permission: Permission, stream: &Stream) -> bool {
     stream.topics.iter().all(|claim| acl.has(permission, claim))
@@ -65,7 +67,7 @@ impl StoreHandle {
         let acl = self.principal.acl()?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
         drop(self.store.metadata.barrier(READ_TIMEOUT).await);
-        let (streams, replicas) = (self.store.partitions.streams(), self.replica_count());
+        let (streams, replicas) = (self.store.partitions.streams(), self.broker_count());
         Ok(streams
             .iter()
             .filter(|it| can_view(&acl, it))
@@ -79,8 +81,12 @@ impl StoreHandle {
     /// `NoStream` if it does not exist, or the principal may not see it.
     pub async fn stream(&self, name: &str) -> Result<StreamView, StoreError> {
         let stream = self.find_stream(name).await?;
-        self.read_barrier(ReadScope::Partitions(&stream.partitions().collect::<Vec<_>>())).await;
-        Ok(self.stream_view(&stream, self.replica_count()))
+        // A partition that cannot be reached is shown without a leader.
+        drop(
+            self.read_barrier(ReadScope::Partitions(&stream.partitions().collect::<Vec<_>>()))
+                .await,
+        );
+        Ok(self.stream_view(&stream, self.broker_count()))
     }
 
     /// Returns the name of a partition's stream, by this broker's metadata. The caller checks the permissions.
@@ -95,14 +101,70 @@ impl StoreHandle {
         self.store.partitions.default.len() as u32
     }
 
-    /// Returns the number of replicas of every partition, which is the number of brokers.
+    /// Returns the number of brokers that can have replicas, which is the highest possible replication factor.
     #[must_use]
-    pub fn replica_count(&self) -> u32 {
-        let brokers = self.store.metadata.state().brokers().into_values();
-        brokers.filter(|info| !info.incarnation.is_empty()).count().max(1) as u32
+    pub fn broker_count(&self) -> u32 {
+        control::available_brokers(&self.store).max(1) as u32
     }
 
-    pub(super) fn stream_view(&self, stream: &Stream, replicas: u32) -> StreamView {
+    /// Returns the replication factor of a stream that has none of its own.
+    #[must_use]
+    pub fn default_replication_factor(&self) -> u32 {
+        self.broker_count().min(REPLICAS_DEFAULT as u32)
+    }
+
+    /// Whether this broker has tiered storage.
+    #[must_use]
+    pub fn has_object_store(&self) -> bool {
+        self.store.partitions.has_object_store()
+    }
+
+    /// Checks that a local retention size can be honored, and makes sure that all brokers support it.
+    async fn check_local_retention(
+        &self,
+        settings: &StreamSettings,
+        validate_only: bool,
+    ) -> Result<(), StoreError> {
+        match settings.local_retention_bytes {
+            Some(1..) if !self.has_object_store() => Err(StoreError::Refused(
+                "a local retention size needs tiered storage: start the brokers with --object-store".to_owned(),
+            )),
+            Some(_) if !validate_only => control::raise_format_version(&self.store, FORMAT_PLACEMENT).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the replication factor in the settings of a stream, and makes sure that all brokers support it.
+    async fn check_replication_factor(
+        &self,
+        settings: &mut StreamSettings,
+        validate_only: bool,
+    ) -> Result<(), StoreError> {
+        let (Some(replicas), brokers) = (settings.replicas, self.broker_count()) else {
+            return Ok(());
+        };
+        if !(1..=brokers).contains(&replicas) {
+            return Err(StoreError::Invalid(format!(
+                "the number of replicas must be from 1 to the number of brokers, which is {brokers}"
+            )));
+        }
+        if validate_only {
+            return Ok(());
+        }
+        match control::raise_format_version(&self.store, FORMAT_PLACEMENT).await {
+            // An older release keeps a replica on every broker, which fulfills the request.
+            Err(StoreError::Refused(_)) if replicas == brokers => settings.replicas = None,
+            raised => raised?,
+        }
+        Ok(())
+    }
+
+    pub(super) fn stream_view(&self, stream: &Stream, brokers: u32) -> StreamView {
+        let (streams, members) =
+            (self.store.partitions.streams(), self.store.metadata.state().members());
+        let replicas = stream.replication_factor(brokers as usize) as u32;
+        let is_placed = stream.partitions().all(|id| streams.assignment(id).is_some());
+        let replicas = if is_placed { replicas } else { members.len().max(1) as u32 };
         let partition = |id: PartitionId| match self.partition(id) {
             Some(it) => StreamPartitionView {
                 id: id.0,
@@ -113,6 +175,8 @@ impl StoreHandle {
                 start: it.start.0,
                 end: it.end.0,
                 bytes: it.bytes,
+                remote_bytes: it.remote_bytes,
+                replicas: streams.assignment(id).map_or(&members, |it| &it.replicas).clone(),
             },
             None => StreamPartitionView { id: id.0, ..StreamPartitionView::default() },
         };
@@ -124,7 +188,10 @@ impl StoreHandle {
             replicas,
             mqtt_partition_levels: stream.mqtt_partition_levels,
             settings: stream.settings.clone(),
-            effective: stream.policy(&self.store.partitions.stream_defaults()).to_settings(),
+            effective: StreamSettings {
+                replicas: Some(replicas),
+                ..stream.policy(&self.store.partitions.stream_defaults()).to_settings()
+            },
             partitions: stream.partitions().map(partition).collect(),
         }
     }
@@ -188,13 +255,10 @@ impl StoreHandle {
         }
         self.enable_streams().await?;
         self.catch_up(ReadScope::Patterns(&topics)).await?;
-        let replicas = self.replica_count();
-        if new.replicas.is_some_and(|wanted| !(1..=replicas).contains(&wanted)) {
-            let text = format!(
-                "the number of replicas must be from 1 to the number of brokers, which is {replicas}"
-            );
-            return Err(StoreError::Invalid(text));
-        }
+        let mut settings =
+            StreamSettings { replicas: new.replicas.or(new.settings.replicas), ..new.settings };
+        self.check_replication_factor(&mut settings, validate_only).await?;
+        self.check_local_retention(&settings, validate_only).await?;
         let is_admin = acl.has(Permission::Admin, &Pattern::all());
         let stream = Stream {
             id: rand::random::<u64>().max(1),
@@ -207,14 +271,11 @@ impl StoreHandle {
                 .unwrap_or_default()
                 .to_owned(),
             mqtt_partition_levels: new.mqtt_partition_levels,
-            settings: new.settings,
+            settings,
             ranges: Vec::new(),
         };
-        let (id, claims, members) =
-            (stream.id, stream.topics.clone(), control::initial_members(&self.store));
-        let definition =
-            StreamDefinition { stream, partitions: new.partitions.unwrap_or(1), members };
-        let change = StreamChange::Create(Box::new(definition));
+        let (id, claims) = (stream.id, stream.topics.clone());
+        let change = control::creation(&self.store, stream, new.partitions.unwrap_or(1));
         let changed = self.check_change(&change)?;
         for claim in claims.iter().filter(|claim| !acl.has(Permission::Admin, claim)) {
             // A nested stream overrides the retention that the enclosing one promises.
@@ -224,7 +285,7 @@ impl StoreHandle {
                 }
             }
             let is_taken = |topic: &str| changed.for_topic(topic).id == id;
-            if let Some(topic) = self.first_topic_with_records(claim, is_taken).await {
+            if let Some(topic) = self.first_topic_with_records(claim, is_taken).await? {
                 let action = format_args!("take over {topic}, which has records, for a new stream");
                 self.principal.authorize(action, format_args!("admin {claim}"), |acl| {
                     acl.has(Permission::Admin, claim)
@@ -253,6 +314,18 @@ impl StoreHandle {
         let stream = self.find_own_stream(name, "change").await?;
         let (old, mut new) = (Box::new(stream.settings.clone()), Box::new(stream.settings.clone()));
         update(&mut new)?;
+        let is_remote = |id| self.partition(id).is_some_and(|it| it.remote_bytes > 0);
+        if new.cleanup.compacts() && !old.cleanup.compacts() && stream.partitions().any(is_remote) {
+            return Err(StoreError::Refused(format!(
+                "the stream {name} has records in the object store, which cannot be compacted: delete them first, or create another stream"
+)).into());
+        }
+        if new.local_retention_bytes != old.local_retention_bytes {
+            self.check_local_retention(&new, validate_only).await?;
+        }
+        if new.replicas != old.replicas && !stream.is_on_all_brokers() {
+            self.check_replication_factor(&mut new, validate_only).await?;
+        }
         let action =
             format!("set the stream {name} to {}", serde_json::to_string(&new).unwrap_or_default());
         Ok(self
@@ -274,12 +347,16 @@ impl StoreHandle {
         total: u32,
         validate_only: bool,
     ) -> Result<(), StoreError> {
-        let stream = self.find_own_stream(name, "change").await?.id;
-        let change = StreamChange::AddPartitions {
-            stream,
-            total,
-            members: control::initial_members(&self.store),
-        };
+        let stream = self.find_own_stream(name, "change").await?;
+        let (members, replicas) = control::place_partitions(
+            &self.store,
+            &stream,
+            total.saturating_sub(stream.partition_count()),
+        );
+        let (stream, change) = (
+            stream.id,
+            StreamChange::AddPartitions { stream: stream.id, total, members, replicas },
+        );
         self.change_stream(
             change,
             &format!("give the stream {name} {total} partitions"),
@@ -316,14 +393,14 @@ impl StoreHandle {
             )));
         }
         let change = StreamChange::DeleteRecords { partition: id.0, before: before.0 };
-        let is_done = before <= partition.deleted_before();
+        let is_done = before <= self.store.partitions.streams().deleted_before(id);
         self.change_stream(
             change,
             &format!("delete the records of partition {id} before offset {before}"),
             is_done,
         )
         .await?;
-        Ok(partition.start())
+        Ok(partition.start_offset())
     }
 
     /// Deletes a stream with its records. Its topics then belong to the stream with the next most specific claim.
@@ -336,11 +413,17 @@ impl StoreHandle {
             (StreamChange::Delete { stream: stream.id }, &self.store.partitions);
         partitions.streams().apply(&change)?;
         // Otherwise a retained record that was replaced in this stream would come back from an older partition.
-        for partition in partitions.select(stream.partitions()) {
-            release_superseded(partitions, &partition, Offset(u64::MAX)).await?;
-        }
+        let mut related = partitions.select(stream.related_partitions());
+        // A stream must be deletable when the brokers of its own replicas are lost.
+        let confirmed = barrier::confirm(&related, Instant::now() + READ_TIMEOUT).await;
+        let mut confirmed = confirmed.into_iter();
+        related.retain(|it| {
+            confirmed.next().is_some_and(|it| it.is_ok()) || stream.range_of(it.id).is_none()
+        });
+        release_older(related, stream.topics.clone()).await?;
+        let before = partitions.streams();
         self.change_stream(change, &format!("delete the stream {name}"), false).await?;
-        control::wait_until_closed(&self.store, &stream).await
+        control::wait_until_closed(&self.store, &before, &stream).await
     }
 
     /// Returns the accounts that this broker has recently refused for a quota, each with the resource. The caller checks

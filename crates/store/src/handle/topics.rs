@@ -16,10 +16,10 @@ use crate::error::StoreError;
 use crate::metadata::{
     DeletedRange, FORMAT_QUEUES, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange,
 };
-use crate::partition::Partition;
-use crate::partition::topics::TopicStats;
+use crate::partition::query::query_all;
+use crate::partition::{Partition, PartitionProxy};
 use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
-use crate::read::time_range;
+use crate::read::queries::{OffsetForTimeQuery, TopicEntry, TopicsQuery};
 
 /// Where a reader begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,21 +62,22 @@ impl StoreHandle {
     ) -> Result<PartitionOffsets, StoreError> {
         let partitions = &self.store.partitions;
         let is_current = self.catch_up(ReadScope::Patterns(patterns)).await.is_ok();
+        if !is_current && !self.is_local(ReadScope::Patterns(patterns)) {
+            self.read_barrier(ReadScope::Patterns(patterns)).await?;
+        }
         let covering = partitions.covering(patterns);
-        let resolve = |find: &dyn Fn(&Partition) -> Offset| partitions.positions(&covering, find);
         let explicit = match start {
-            StartPosition::End => return Ok(resolve(&Partition::end)),
-            StartPosition::Time(us) => {
-                return Ok(resolve(&|partition| time_range::offset_for_time(partition, us)));
-            }
+            StartPosition::End => return Ok(partitions.ends(&covering)),
+            StartPosition::Time(us) => return self.offsets_for_time(covering, us).await,
             StartPosition::Offset(offset) => {
-                return Ok(resolve(&|partition| {
-                    offset.max(partition.start()).min(partition.end())
-                }));
+                return Ok(partitions.positions(
+                    covering.iter().map(|it| (it.id, offset.max(it.start_offset()).min(it.end()))),
+                ));
             }
             StartPosition::Positions(explicit) => explicit,
         };
-        let mut positions = partitions.positions(&partitions.default, Partition::end);
+        let mut positions =
+            partitions.positions(partitions.default.iter().map(|it| (it.id, it.end())));
         for (id, offset) in
             explicit.into_iter().filter(|(id, _)| !partitions.streams().is_deleted(*id))
         {
@@ -94,6 +95,19 @@ impl StoreHandle {
             positions.set(id, offset);
         }
         Ok(positions)
+    }
+
+    /// Returns the offset of the first record at or after a time in each partition.
+    pub(super) async fn offsets_for_time(
+        &self,
+        partitions: Vec<Arc<PartitionProxy>>,
+        time_us: u64,
+    ) -> Result<PartitionOffsets, StoreError> {
+        let offsets = query_all(partitions, &OffsetForTimeQuery(time_us)).await?;
+        Ok(self
+            .store
+            .partitions
+            .positions(offsets.into_iter().map(|(it, offset)| (it.id, Offset(offset)))))
     }
 
     /// Waits until this broker has all metadata, and all records in `scope`, that any broker has committed.
@@ -133,7 +147,7 @@ impl StoreHandle {
     /// Returns the stream of a topic, by this broker's metadata. The caller checks the permissions.
     #[must_use]
     pub fn stream_of(&self, topic: &str) -> StreamView {
-        self.stream_view(self.store.partitions.streams().for_topic(topic), self.replica_count())
+        self.stream_view(self.store.partitions.streams().for_topic(topic), self.broker_count())
     }
 
     /// Whether this broker knows a topic: a stream other than `default` claims it, it has or recently had records that
@@ -155,19 +169,15 @@ impl StoreHandle {
         &self,
         pattern: &Pattern,
         predicate: impl Fn(&str) -> bool,
-    ) -> Option<String> {
-        for partition in &self.store.partitions.covering(std::slice::from_ref(pattern)) {
-            for topics in partition.topics.search(pattern) {
-                let is_live = |(topic, stats): &(String, _)| {
-                    predicate(topic) && self.live_record_count(partition, topic, *stats) > 0
-                };
-                if let Some((topic, _)) = topics.into_iter().find(is_live) {
-                    return Some(topic);
-                }
-                tokio::task::yield_now().await;
-            }
-        }
-        None
+    ) -> Result<Option<String>, StoreError> {
+        let query = TopicsQuery::new(vec![pattern.clone()]);
+        let found = query_all(self.store.partitions.covering(&query.patterns), &query).await?;
+        Ok(found.into_iter().find_map(|(partition, topics)| {
+            let is_live = |entry: &TopicEntry| {
+                predicate(&entry.topic) && self.live_record_count(&partition, entry) > 0
+            };
+            topics.into_iter().find(is_live).map(|entry| entry.topic)
+        }))
     }
 
     /// Returns the offset before which the records of a topic in a partition count as deleted.
@@ -185,9 +195,13 @@ impl StoreHandle {
         pattern: &Pattern,
     ) -> Result<BTreeMap<String, u64>, StoreError> {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
-        // The error is ignored: if no majority of brokers responds, the list comes from this broker's own data.
+        // If no majority of brokers responds, the list comes from the local replicas.
         let patterns = std::slice::from_ref(pattern);
-        drop(self.catch_up(ReadScope::Patterns(patterns)).await);
+        if self.catch_up(ReadScope::Patterns(patterns)).await.is_err()
+            && !self.is_local(ReadScope::Patterns(patterns))
+        {
+            self.read_barrier(ReadScope::Patterns(patterns)).await?;
+        }
         let mut counts: BTreeMap<_, _> = self.store.metadata.state().topics(|topics| {
             let created = topics.created().filter(|topic| pattern.matches(topic));
             created.map(|topic| (topic.to_owned(), 0)).collect()
@@ -201,27 +215,28 @@ impl StoreHandle {
         counts.extend(
             claimed.filter(|topic| pattern.matches(topic)).map(|topic| (topic.to_owned(), 0)),
         );
-        for partition in &self.store.partitions.covering(patterns) {
-            for topics in partition.topics.search(pattern) {
-                for (topic, stats) in topics {
-                    let records = self.live_record_count(partition, &topic, stats);
-                    if records > 0 {
-                        *counts.entry(topic).or_default() += records;
-                    }
-                }
-                tokio::task::yield_now().await;
+        let visiting = self.visit_topics(pattern, |partition, entry| {
+            let records = self.live_record_count(partition, &entry);
+            if records > 0 {
+                *counts.entry(entry.topic).or_default() += records;
             }
-        }
+        });
+        visiting.await?;
         counts.retain(|topic, _| acl.can_read(topic.as_bytes()));
         Ok(counts)
     }
 
     /// Returns the number of a topic's records in a partition that do not count as deleted. Deleting a topic only marks
     /// its records, and retention removes them later. While only some of them are removed, the result is too low.
-    fn live_record_count(&self, partition: &Partition, topic: &str, stats: TopicStats) -> u64 {
-        match self.store.metadata.state().topics(|topics| topics.deleted(topic, partition.id)) {
+    fn live_record_count(&self, partition: &PartitionProxy, stats: &TopicEntry) -> u64 {
+        match self
+            .store
+            .metadata
+            .state()
+            .topics(|topics| topics.deleted(&stats.topic, partition.id))
+        {
             Some(deleted) if stats.last < deleted.end => 0,
-            Some(deleted) if partition.start().0 < deleted.end => {
+            Some(deleted) if partition.start_offset().0 < deleted.end => {
                 stats.records.saturating_sub(deleted.records).max(1)
             }
             _ => stats.records,
@@ -229,10 +244,14 @@ impl StoreHandle {
     }
 
     /// Returns the records of a topic that a marker would hide, or `None` if the topic has no records and no marker.
-    fn shared_records(&self, topic: &Pattern) -> Option<Vec<DeletedRange>> {
+    async fn shared_records(
+        &self,
+        topic: &Pattern,
+    ) -> Result<Option<Vec<DeletedRange>>, StoreError> {
         let partitions = self.store.partitions.covering(std::slice::from_ref(topic));
-        let found = partitions.iter().filter_map(|partition| {
-            let stats = partition.topics.get_including_emptied(topic.as_str())?;
+        let found = query_all(partitions, &TopicsQuery::including_emptied(topic)).await?;
+        let found = found.iter().filter_map(|(partition, topics)| {
+            let stats = topics.first()?;
             let deleted = DeletedRange {
                 partition: partition.id.0,
                 end: stats.last + 1,
@@ -243,7 +262,7 @@ impl StoreHandle {
         let found: Vec<_> = found.collect();
         let is_created =
             self.store.metadata.state().topics(|registry| registry.is_created(topic.as_str()));
-        (is_created || !found.is_empty()).then_some(found)
+        Ok((is_created || !found.is_empty()).then_some(found))
     }
 
     /// Creates a topic, with a stream of its own that has the partitions and settings of `stream`. The name and the topics
@@ -265,7 +284,7 @@ impl StoreHandle {
             let stream = self.store.partitions.streams().for_topic(topic.as_str()).clone();
             stream.topics.contains(&pattern) || stream.is_built_in() && !stream.is_default()
         };
-        if is_claimed() || self.shared_records(&pattern).is_some() {
+        if is_claimed() || self.shared_records(&pattern).await?.is_some() {
             return Ok(false);
         }
         let (name, topics) = (
@@ -305,11 +324,13 @@ impl StoreHandle {
             }
         }
         // A topic with a stream of its own can also have older records in other streams.
-        let Some(deleted) = self.shared_records(&pattern) else { return Ok(own.is_some()) };
+        let Some(deleted) = self.shared_records(&pattern).await? else { return Ok(own.is_some()) };
         self.authorize_read(std::slice::from_ref(&pattern))?;
         self.audit(&format!("delete the topic {topic}"));
         control::raise_format_version(store, FORMAT_QUEUES).await?;
-        let starts = store.partitions.positions(&store.partitions.all(), Partition::start);
+        let starts = store
+            .partitions
+            .positions(store.partitions.proxies().iter().map(|it| (it.id, it.start_offset())));
         let change = TopicChange { name: topic.to_string(), exists: false, deleted, starts };
         store.metadata.write(&MetadataCommand::Topic(change.clone())).await?;
         store.metadata.request_checkpoint();

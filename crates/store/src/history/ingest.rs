@@ -12,6 +12,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use aklight_auth::Principal;
+use aklight_common::PartitionId;
 use aklight_common::labels::NAME;
 use aklight_common::sample::{Value, is_stale};
 use aklight_common::series::{
@@ -21,6 +22,7 @@ use aklight_tsdb::{DAY_MS, Samples, Tsdb};
 use foldhash::quality::RandomState;
 use foldhash::{HashMap, HashMapExt, HashSet};
 
+use super::remote_series::RemoteSeries;
 use crate::error::StoreError;
 use crate::partition::Partition;
 use crate::series::decode::{TIME_WINDOW_MS, kind_of};
@@ -77,6 +79,8 @@ struct SourceRecords {
     partitions: Vec<Arc<Partition>>,
     /// Those of them whose head has any of its series.
     active_partitions: Vec<Arc<Partition>>,
+    /// In the first of two passes: its partitions on other brokers.
+    remote_partitions: Vec<PartitionId>,
     /// The highest [`Tsdb::untracked_until_ms`] of the partitions.
     untracked_until_ms: i64,
     /// Whether a head has histograms. If none has, a new number cannot conflict with one.
@@ -121,13 +125,25 @@ pub struct SampleBatch {
     added: HashMap<([u64; 2], i64), u64>,
     new_series: HashSet<[u64; 2]>,
     pub(crate) reservation: SeriesReservation,
+    pub(crate) remote: RemoteSeries,
+    /// Whether this is the first of two passes, which only fills `remote`.
+    is_lookup: bool,
     bytes: usize,
     key: String,
     field: String,
 }
 
 impl SampleBatch {
-    pub(crate) fn new(store: Arc<Store>, principal: Principal) -> Self {
+    /// Returns a batch that only collects the series which are stored on other brokers.
+    pub(crate) fn for_lookup(store: Arc<Store>, principal: Principal) -> Self {
+        Self { is_lookup: true, ..Self::new(store, principal, RemoteSeries::default()) }
+    }
+
+    pub(crate) fn new(store: Arc<Store>, principal: Principal, remote: RemoteSeries) -> Self {
+        remote
+            .usage
+            .iter()
+            .for_each(|(topic, usage)| store.series_limiter.set_remote(topic, usage.source_active));
         let (now_ms, limiter) =
             ((store.timestamps.now_us() / 1000).cast_signed(), store.series_limiter.clone());
         let retention_ms = limiter
@@ -154,6 +170,8 @@ impl SampleBatch {
             added: HashMap::with_capacity(USUAL_SAMPLES),
             new_series,
             reservation,
+            remote,
+            is_lookup: false,
             bytes: 0,
             key,
             field,
@@ -180,8 +198,15 @@ impl SampleBatch {
             Entry::Vacant(new) => {
                 let topic = series::source_topic(job, instance);
                 authorize_topic(&self.principal, &topic)?;
-                let partitions: Vec<_> =
-                    self.store.partitions.for_topics(&[&topic]).into_iter().rev().collect();
+                let mut partitions = self
+                    .store
+                    .partitions
+                    .related(self.store.partitions.streams().for_topic(&topic));
+                partitions.reverse();
+                let remote_partitions = match self.is_lookup {
+                    true => self.remote.add_source(&self.store.partitions, &topic),
+                    false => Vec::new(),
+                };
                 let stores = || partitions.iter().map(|partition| &partition.series().tsdb);
                 let untracked_until_ms = stores().map(Tsdb::untracked_until_ms).fold(0, i64::max);
                 let has_histograms =
@@ -197,6 +222,7 @@ impl SampleBatch {
                     topic,
                     partitions,
                     active_partitions,
+                    remote_partitions,
                     untracked_until_ms,
                     has_histograms,
                     writers,
@@ -232,15 +258,36 @@ impl SampleBatch {
         for points in points.chunk_by(|one, next| kind_of(&one.value) == kind_of(&next.value)) {
             let (source, mut stored) = (&self.sources[self.current], Vec::new());
             let own_kind = kind_of(&points[0].value);
-            let may_be_untracked = points.iter().any(|point| point.ms <= source.untracked_until_ms);
-            if own_kind == kind::HISTOGRAM || source.has_histograms || may_be_untracked {
-                let other_kind =
-                    if own_kind == kind::NUMBER { kind::HISTOGRAM } else { kind::NUMBER };
-                put_series_key(&mut self.key, labels, &source.topic, other_kind);
-                source.find_stored(&self.key, points, &mut stored);
+            let other_kind = if own_kind == kind::NUMBER { kind::HISTOGRAM } else { kind::NUMBER };
+            if self.is_lookup {
+                let times = points
+                    .iter()
+                    .fold((i64::MAX, 1), |(min, max), it| (min.min(it.ms.max(1)), max.max(it.ms)));
+                for kind in [other_kind, own_kind]
+                    .into_iter()
+                    .filter(|_| !source.remote_partitions.is_empty())
+                {
+                    put_series_key(&mut self.key, labels, &source.topic, kind);
+                    self.remote.add_series(&source.remote_partitions, &self.key, times);
+                }
+                self.bytes += self.field.len();
+                continue;
             }
-            put_series_key(&mut self.key, labels, &source.topic, own_kind);
-            let is_active = source.find_stored(&self.key, points, &mut stored);
+            let mut find_stored = |kind| {
+                put_series_key(&mut self.key, labels, &source.topic, kind);
+                let remote = self.remote.stored.get(&self.key);
+                stored.extend(remote.into_iter().flat_map(|(_, samples)| samples).cloned());
+                source.find_stored(&self.key, points, &mut stored) || remote.is_some_and(|it| it.0)
+            };
+            let may_be_untracked = points.iter().any(|point| point.ms <= source.untracked_until_ms);
+            if own_kind == kind::HISTOGRAM
+                || source.has_histograms
+                || may_be_untracked
+                || !self.remote.stored.is_empty()
+            {
+                find_stored(other_kind);
+            }
+            let is_active = find_stored(own_kind);
             self.add_points(name, points, &stored, is_active);
         }
         Ok(())
@@ -291,7 +338,11 @@ impl SampleBatch {
                 continue;
             }
             if !is_active && !self.new_series.contains(&id) {
-                if let Err(limit) = self.reservation.reserve(&source.topic, &source.partitions) {
+                if let Err(limit) = self.reservation.reserve(
+                    &source.topic,
+                    &source.partitions,
+                    self.remote.usage.get(&source.topic).copied(),
+                ) {
                     self.rejections.add(
                         &self.store.series_limiter.refuse(&self.principal, limit),
                         name,

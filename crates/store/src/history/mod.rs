@@ -10,25 +10,29 @@ pub mod container_metrics;
 mod containers;
 mod ingest;
 mod promql;
+pub(crate) mod remote_series;
 mod rows;
 mod topics;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission};
-use aklight_common::Pattern;
+use aklight_common::{PartitionId, Pattern};
 use aklight_tsdb::{LabelMatcher, SelectRange, SelectedSeries, SeriesSet, TsdbError};
 pub use chart::{Chart, ChartLine, ChartRequest};
 pub use ingest::{Point, RejectedPoints, SampleBatch};
 pub use rows::{RowReader, RowSink};
 use tokio_util::sync::CancellationToken;
 
+use crate::blocking::block_on;
 use crate::error::StoreError;
-use crate::partition::Partition;
+use crate::partition::query::{PartitionQuery, query_all};
+use crate::partition::{Partition, PartitionProxy};
+use crate::series::queries::{DaysQuery, LabelTextsQuery, SelectQuery};
 use crate::series::{self, TOPIC};
 use crate::store::Store;
 
@@ -39,25 +43,12 @@ const TIMEOUT_SECONDS: u64 = 30;
 pub struct HistoryReader {
     store: Arc<Store>,
     acl: Acl,
-    partitions: Vec<Arc<Partition>>,
+    /// The partitions in the order of their ids, each with its local replica if there was one when the query began.
+    partitions: Vec<(Arc<PartitionProxy>, Option<Arc<Partition>>)>,
     cancelled: CancellationToken,
     deadline_us: u64,
     /// The memory that the query has taken, in bytes.
     bytes: Cell<usize>,
-}
-
-impl From<TsdbError> for StoreError {
-    fn from(error: TsdbError) -> Self {
-        match error {
-            TsdbError::TooManySeries => Self::Refused(error.to_string()),
-            TsdbError::Corrupt(_) => Self::Unavailable(format!(
-                "{error}: a broker of a cluster repairs it within a minute; otherwise see `aklight doctor`, or query other days"
-            )),
-            TsdbError::Io(error) => {
-                Self::Internal(format!("the series store cannot be read or written: {error}"))
-            }
-        }
-    }
 }
 
 impl HistoryReader {
@@ -67,10 +58,11 @@ impl HistoryReader {
         acl: Acl,
         cancelled: CancellationToken,
     ) -> Result<Self, StoreError> {
-        let partitions = store.partitions.covering(&series::sample_patterns());
+        let covering = store.partitions.covering(&series::sample_patterns());
+        let partitions = covering.into_iter().map(|proxy| (proxy.clone(), proxy.local())).collect();
         let deadline_us = store.timestamps.now_us() + TIMEOUT_SECONDS * 1_000_000;
         let reader = Self { store, acl, partitions, cancelled, deadline_us, bytes: Cell::new(0) };
-        for partition in &reader.partitions {
+        for partition in reader.replicas() {
             if !series::catch_up(partition, &|| reader.charge(0).is_err())? {
                 let text = format!(
                     "the series store of partition {} is still being built from its log: try again",
@@ -80,6 +72,76 @@ impl HistoryReader {
             }
         }
         Ok(reader)
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = &Arc<Partition>> {
+        self.partitions.iter().filter_map(|(_, local)| local.as_ref())
+    }
+
+    /// Runs a query on those of the partitions that satisfy `is_needed` and are on other brokers.
+    fn query_remote<Q: PartitionQuery>(
+        &self,
+        is_needed: impl Fn(PartitionId) -> bool,
+        query: &Q,
+    ) -> Result<BTreeMap<PartitionId, Q::Output>, StoreError> {
+        let remote =
+            self.partitions.iter().filter(|(proxy, local)| local.is_none() && is_needed(proxy.id));
+        let proxies: Vec<_> = remote.map(|(proxy, _)| proxy.clone()).collect();
+        if proxies.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let results = block_on(self.cancelled.run_until_cancelled(query_all(proxies, query)));
+        self.charge(0)?;
+        Ok(results
+            .transpose()?
+            .into_iter()
+            .flatten()
+            .map(|(proxy, output)| (proxy.id, output))
+            .collect())
+    }
+
+    /// Returns how much more memory the query may take, in bytes.
+    fn bytes_left(&self) -> usize {
+        self.store.series_limiter.config.query_bytes_max.saturating_sub(self.bytes.get())
+    }
+
+    /// Returns the query for the series on other brokers that satisfy all matchers, or `None` if there can be none.
+    fn remote_selection(
+        &self,
+        is_needed: impl Fn(PartitionId) -> bool,
+        matchers: &[LabelMatcher<'_>],
+        range: &SelectRange,
+    ) -> Result<Option<SelectQuery>, StoreError> {
+        let labels = matchers.iter().filter(|it| it.predicate.is_some());
+        let labels = labels.map(|it| (Some(it.name.to_owned()), it.prefix.to_owned())).collect();
+        let query = LabelTextsQuery { labels, times: range.times.clone() };
+        let mut found = match query.labels.is_empty() {
+            true => Vec::new(),
+            false => {
+                self.query_remote(is_needed, &query)?.into_values().map(Vec::into_iter).collect()
+            }
+        };
+        let resolve = |matcher: &LabelMatcher<'_>| {
+            let values: BTreeSet<_> = match matcher.predicate {
+                None => [matcher.prefix.to_owned()].into(),
+                Some(_) => {
+                    let values = found
+                        .iter_mut()
+                        .filter_map(Iterator::next)
+                        .flatten()
+                        .chain([String::new()]);
+                    values.filter(|value| matcher.accepts(value)).collect()
+                }
+            };
+            (!values.is_empty()).then(|| (matcher.name.to_owned(), values))
+        };
+        Ok(matchers.iter().map(resolve).collect::<Option<_>>().map(|matchers| SelectQuery {
+            matchers,
+            times: range.times.clone(),
+            is_last_only: range.is_last_only,
+            bytes_max: self.bytes_left(),
+            after: String::new(),
+        }))
     }
 
     /// Returns the broker's time in Unix milliseconds.
@@ -109,9 +171,17 @@ impl HistoryReader {
     }
 
     /// Returns the days that may have samples, counted from the Unix epoch.
-    #[must_use]
-    pub fn days(&self) -> BTreeSet<i64> {
-        self.partitions.iter().flat_map(|partition| partition.series().tsdb.days()).collect()
+    ///
+    /// # Errors
+    /// Those of every query.
+    pub fn days(&self) -> Result<BTreeSet<i64>, StoreError> {
+        let remote = self.query_remote(|_| true, &DaysQuery)?.into_values();
+        Ok(self
+            .replicas()
+            .map(|partition| partition.series().tsdb.days())
+            .chain(remote)
+            .flatten()
+            .collect())
     }
 
     /// Returns the number of readable samples in a range, and a checksum of them and their labels. It does not depend on
@@ -162,17 +232,33 @@ impl HistoryReader {
         let permission =
             (!self.reads_all()).then(|| LabelMatcher::satisfies(TOPIC, "", &is_readable));
         let matchers: Vec<_> = matchers.iter().copied().chain(permission).collect();
-        let mut set = SeriesSet::new(
-            range,
-            self.store.series_limiter.config.query_bytes_max.saturating_sub(self.bytes.get()),
-        );
+        let mut set = SeriesSet::new(range.clone(), self.bytes_left());
         // Skipping the other partitions also keeps their corrupt blocks from failing the query.
         let subtree = matchers.iter().find(|it| it.name == TOPIC && it.prefix.ends_with('/'));
         let covering = subtree
             .and_then(|it| Pattern::new(&format!("{}#", it.prefix)).ok())
             .map(|pattern| self.store.partitions.streams().covering(&[pattern]));
-        let is_needed = |id| covering.as_ref().is_none_or(|ids| ids.contains(id));
-        for partition in self.partitions.iter().filter(|partition| is_needed(&partition.id)) {
+        let is_needed = |id| covering.as_ref().is_none_or(|ids| ids.contains(&id));
+        let has_remote =
+            self.partitions.iter().any(|(proxy, local)| local.is_none() && is_needed(proxy.id));
+        let query =
+            if has_remote { self.remote_selection(is_needed, &matchers, &range)? } else { None };
+        let mut pages = query
+            .as_ref()
+            .map(|query| self.query_remote(is_needed, query))
+            .transpose()?
+            .unwrap_or_default();
+        for (proxy, local) in self.partitions.iter().filter(|(proxy, _)| is_needed(proxy.id)) {
+            while let Some((page, after)) = pages.remove(&proxy.id) {
+                set.import(&page.0)?;
+                if let Some((query, after)) = query.clone().zip(after) {
+                    pages.append(
+                        &mut self
+                            .query_remote(|id| id == proxy.id, &SelectQuery { after, ..query })?,
+                    );
+                }
+            }
+            let Some(partition) = local else { continue };
             match partition.series().tsdb.select(&matchers, &mut set, &|| self.charge(0).is_err()) {
                 Err(TsdbError::Io(error)) if error.kind() == ErrorKind::Interrupted => {
                     self.charge(0).and(Err(TsdbError::Io(error).into()))?

@@ -29,6 +29,7 @@ use super::containers::{ContainerView, is_container_topic};
 use super::topics::{is_sample_kind, public_labels};
 use crate::error::StoreError;
 use crate::series::decode::AlertSample;
+use crate::series::queries::LabelTextsQuery;
 use crate::series::{ALERT_FIELD, FIELD, KIND, TOPIC, kind};
 
 const CUSTOM_METRIC: &str = "aklight_value";
@@ -466,7 +467,16 @@ impl HistoryReader {
             self.derived_views(&request)?
         };
         if matchers.is_empty() && self.reads_all() {
-            for partition in &self.partitions {
+            let query = LabelTextsQuery {
+                labels: vec![(name.map(str::to_owned), String::new())],
+                times: request.range.clone(),
+            };
+            self.query_remote(|_| true, &query)?
+                .into_values()
+                .flatten()
+                .flatten()
+                .for_each(|text| add(&text));
+            for partition in self.replicas() {
                 partition.series().tsdb.label_texts(name, request.range.clone(), &mut |text| {
                     if self.bytes.get() <= self.store.series_limiter.config.query_bytes_max {
                         add(text);

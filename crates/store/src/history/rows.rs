@@ -11,17 +11,15 @@ use aklight_common::histogram::Histogram;
 use aklight_common::labels::Labels;
 use aklight_common::sample::Value;
 use aklight_common::series::{MetricMetadata, sample_payload};
-use aklight_common::{Offset, PartitionOffsets, Pattern};
+use aklight_common::{PartitionOffsets, Pattern};
 use aklight_tsdb::{DAY_MS, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
 use super::HistoryReader;
 use super::topics::{MetadataReader, TopicSeries, field_of};
 use crate::error::StoreError;
-use crate::partition::series::is_sample_topic;
-use crate::read::reader;
-use crate::series::decode::{SampleDecoder, SampleKeys};
-use crate::series::{KIND, kind, read_records};
+use crate::series::queries::{RecentSamplesQuery, SeriesQuery};
+use crate::series::{KIND, kind};
 
 /// A topic is decoded a day at a time, or a minute at a time if a day has more samples than this.
 const WINDOW_SAMPLES_MAX: usize = 4 << 20;
@@ -243,41 +241,20 @@ impl HistoryReader {
         pattern: &Pattern,
         times: &RangeInclusive<i64>,
     ) -> Result<HashMap<Labels, Vec<i64>>, StoreError> {
-        let (mut found, bytes) = (HashMap::<_, Vec<_>>::default(), std::cell::Cell::new(0));
-        let mut sink = SampleKeys(|key: &str, ms| {
-            if times.contains(&ms) {
-                let times = found.entry(Labels::from_encoded(key)).or_default();
-                bytes.update(|bytes| {
-                    bytes
-                        + 16
-                        + if times.is_empty() { size_of::<SelectedSeries>() + key.len() } else { 0 }
-                });
-                times.push(ms);
+        let mut found = HashMap::<_, Vec<_>>::default();
+        for (proxy, local) in self.partitions.iter().filter(|(proxy, _)| ends.contains(proxy.id)) {
+            let (from, pattern, times) = (ends.get(proxy.id).0, pattern.clone(), times.clone());
+            let query = RecentSamplesQuery { from, pattern, times, bytes_max: self.bytes_left() };
+            let samples = match local {
+                Some(local) => query.read(local, &|| self.charge(0).is_err()),
+                None => self
+                    .query_remote(|id| id == proxy.id, &query)
+                    .map(|it| it.into_values().next().unwrap_or_default()),
+            };
+            for (key, mut times) in self.charge(0).and(samples)? {
+                self.charge(size_of::<SelectedSeries>() + key.len() + 2 * size_of_val(&times[..]))?;
+                found.entry(Labels::from_encoded(&key)).or_default().append(&mut times);
             }
-        });
-        let mut decoder = SampleDecoder::new(&mut sink);
-        let has_series = Pattern::new("metrics/series/#")
-            .is_ok_and(|series| series.intersection(pattern).is_some());
-        for partition in self.partitions.iter().filter(|partition| ends.contains(partition.id)) {
-            let offsets = ends.get(partition.id)
-                ..Offset(partition.series().tsdb.next_offset()).min(partition.end());
-            let read = read_records(partition, offsets, |offsets, batches| {
-                for record in batches.iter().flat_map(|batch| {
-                    reader::filtered_records(batch, offsets.start, is_sample_topic)
-                }) {
-                    let (_, record) = record?;
-                    if has_series || pattern.matches(record.topic) {
-                        decoder.decode(&record);
-                    }
-                }
-                self.charge(bytes.take()).map(|()| true)
-            });
-            read.map_err(|error| match error {
-                StoreError::Gap(gap) => StoreError::OutOfRange(format!(
-                    "retention has deleted records since the query began ({gap})"
-                )),
-                error => error,
-            })?;
         }
         found.values_mut().for_each(|times| times.sort_unstable());
         Ok(found)

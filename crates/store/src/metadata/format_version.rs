@@ -19,7 +19,12 @@ use crate::replication::unsupported_format_error;
 /// | 6 | streams; the base of a partition; producers' timestamps; `MetadataCommand::SetPatterns` and `SetPositions` |
 /// | 7 | the blocks of the series store in checkpoints and snapshots; the stream `series` |
 /// | 8 | `MetadataCommand::Setting` |
-pub const FORMAT_VERSION: u32 = 8;
+/// | 9 | assignments; `MetadataCommand::SetDecommissioning`; files in object storage |
+pub const FORMAT_VERSION: u32 = 9;
+
+/// The first format version at which a partition need not be on every broker, or on any disk. A cluster of up to three
+/// brokers uses it only if a stream has a replication factor, or a broker has an object store.
+pub const FORMAT_PLACEMENT: u32 = 9;
 
 /// The first format version at which the metadata holds settings.
 pub const FORMAT_SETTINGS: u32 = 8;

@@ -26,8 +26,8 @@ pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
 pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
 pub use format_version::{
     FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_DELETE_CONSUMER, FORMAT_HEADERS,
-    FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_SERIES, FORMAT_SETTINGS, FORMAT_STREAMS,
-    FORMAT_VERSION,
+    FORMAT_HOST_KEYS, FORMAT_PLACEMENT, FORMAT_QUEUES, FORMAT_SERIES, FORMAT_SETTINGS,
+    FORMAT_STREAMS, FORMAT_VERSION,
 };
 use parking_lot::Mutex;
 pub use settings::{SettingChange, StoredSetting, setting_key};

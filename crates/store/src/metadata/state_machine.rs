@@ -63,6 +63,8 @@ pub enum MetadataCommand {
     /// Removes a broker from the cluster. The broker's id is never used again.
     #[serde(rename = "retire")]
     RemoveBroker { broker: u64 },
+    /// Begins or cancels moving all replicas away from a broker, which is then removed.
+    SetDecommissioning { broker: u64, is_decommissioning: bool },
     /// Makes a broker the preferred leader of a Raft group. The preferred broker leads the group whenever it can.
     #[serde(rename = "prefer")]
     SetPreferredLeader { group: u32, broker: u64 },
@@ -128,6 +130,9 @@ pub struct BrokerInfo {
     /// The addresses at which Kafka clients reach this broker, one for each listener.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kafka: Vec<String>,
+    /// The broker's failure domain, if it has one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub rack: String,
 }
 
 /// The status of a broker in the cluster. A broker is identified by its id and its incarnation.
@@ -162,6 +167,8 @@ struct Metadata {
     brokers: BTreeMap<u64, BrokerInfo>,
     #[serde(default)]
     retired: BTreeSet<u64>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    decommissioning: BTreeSet<u64>,
     #[serde(default)]
     preferred: BTreeMap<u32, u64>,
     #[serde(default)]
@@ -269,6 +276,15 @@ impl MetadataStateMachine {
         f(&self.state.read().states)
     }
 
+    /// Makes restored metadata that of a new cluster with these brokers and streams.
+    pub fn relocate(&self, brokers: BTreeMap<u64, BrokerInfo>, streams: Arc<StreamTable>) {
+        let state = &mut *self.state.write();
+        (state.retired, state.decommissioning, state.preferred) = Default::default();
+        state.consumers.values_mut().for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
+        state.streams = state.streams.is_some().then_some(streams);
+        state.brokers = brokers;
+    }
+
     /// Returns the ids of all persistent consumers.
     pub fn consumer_ids(&self) -> Vec<String> {
         self.state.read().consumers.keys().cloned().collect()
@@ -293,6 +309,15 @@ impl MetadataStateMachine {
     pub fn brokers(&self) -> BTreeMap<BrokerId, BrokerInfo> {
         let state = self.state.read();
         state.brokers.iter().map(|(id, info)| (BrokerId(*id), info.clone())).collect()
+    }
+
+    /// Returns the brokers that have joined the cluster, in the order of their ids.
+    pub fn members(&self) -> Vec<u64> {
+        self.state.read().members()
+    }
+
+    pub fn is_decommissioning(&self, broker: BrokerId) -> bool {
+        self.state.read().decommissioning.contains(&broker.0)
     }
 
     /// Returns the status of a broker in the cluster.
@@ -360,7 +385,18 @@ impl Metadata {
             .unwrap_or_else(|| Arc::new(StreamTable::new(self.partitions.unwrap_or_default())))
     }
 
+    fn members(&self) -> Vec<u64> {
+        self.brokers
+            .iter()
+            .filter(|(_, info)| !info.incarnation.is_empty())
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
     fn change_streams(&mut self, change: &StreamChange) {
+        if !change.fits_members(&self.members()) {
+            return;
+        }
         let Ok(streams) = self.streams().apply(change) else { return };
         if matches!(change, StreamChange::Delete { .. }) {
             self.consumers.values_mut().for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
@@ -396,8 +432,15 @@ impl Metadata {
             MetadataCommand::RemoveBroker { broker } => {
                 if self.brokers.remove(&broker).is_some() {
                     self.retired.insert(broker);
+                    self.decommissioning.remove(&broker);
                     self.preferred.retain(|_, preferred| *preferred != broker);
                 }
+            }
+            MetadataCommand::SetDecommissioning { broker, is_decommissioning } => {
+                match is_decommissioning && self.brokers.contains_key(&broker) {
+                    true => self.decommissioning.insert(broker),
+                    false => self.decommissioning.remove(&broker),
+                };
             }
             MetadataCommand::SetPreferredLeader { group, broker } => {
                 if self.brokers.contains_key(&broker) {

@@ -2,12 +2,17 @@
 //!
 //! The data directory keeps a copy of the table, which is saved when all its partitions exist there. So a log that is
 //! missing later is known to be lost, and is not silently created again.
+//!
+//! A partition that has moved away may come back. So a marker file shows that a directory is being deleted, and that its
+//! remaining files must not be opened.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, PartitionId};
+use aklight_log::Disk;
 use aklight_log::disk::remove_dir_all;
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
@@ -24,6 +29,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// What a new partition of a stream without limits accepts on a full disk, until retention sets its quota.
 const FIRST_QUOTA_BYTES: u64 = 64 << 10;
 
+/// The file that marks a directory as partly deleted.
+const DELETION_MARKER: &str = "deleted";
+
 impl NodeContext {
     /// Follows the table of streams until `stop` is cancelled.
     pub(super) async fn follow_streams(
@@ -34,7 +42,7 @@ impl NodeContext {
         let (mut changes, mut last_error) = (partitions.watch_streams(), None);
         while !stop.is_cancelled() {
             let streams = changes.borrow_and_update().clone();
-            partitions.notify_readers();
+            partitions.update_proxies(&streams);
             // Deletions come first, because the new replicas may need their disk space.
             let deleted = self
                 .delete_replicas(&partitions, &streams)
@@ -74,11 +82,21 @@ impl NodeContext {
         let mut members: Vec<_> = members
             .map(|(id, address)| Peer { id: BrokerId(*id), address: address.clone() })
             .collect();
+        let assignment = streams.assignment(id);
+        if let Some(assignment) = assignment {
+            // Until the first reassignment ends, the replicas are those with which the partition was created.
+            let is_initial = assignment.floor.is_none()
+                && streams.held_since(id, self.config.broker)
+                    == streams.range_of(id).map(|it| it.version);
+            members.retain(|member| is_initial && assignment.replicas.contains(&member.id.0));
+        }
         if members.iter().all(|member| member.id != self.config.broker) {
             return BootstrapMode::Join;
         }
         // The first member becomes the leader.
-        let rotation = id.0 as usize % members.len();
+        let preferred = assignment
+            .and_then(|it| members.iter().position(|member| member.id.0 == it.replicas[0]));
+        let rotation = preferred.unwrap_or(id.0 as usize % members.len());
         members.rotate_left(rotation);
         BootstrapMode::Members(members)
     }
@@ -89,26 +107,36 @@ impl NodeContext {
         streams: &Arc<StreamTable>,
         stop: &CancellationToken,
     ) -> Result<(), NodeError> {
-        let missing: Vec<_> =
-            streams.partitions().filter(|id| partitions.get(*id).is_none()).collect();
+        let is_missing = |id: &PartitionId| {
+            !streams.is_revoked(*id, self.config.broker) && partitions.replica(*id).is_none()
+        };
+        let missing: Vec<_> = streams.partitions().filter(is_missing).collect();
         let opening =
             missing.into_iter().take_while(|_| !stop.is_cancelled()).map(|id| async move {
+                let (disk, dir) = (self.environment.disk.clone(), self.data_dir.partition(id));
+                let finishing =
+                    spawn_blocking_io(move || match disk.open_read(&dir.join(DELETION_MARKER)) {
+                        Ok(_) => delete_dir(&*disk, &dir),
+                        Err(_) => Ok(()),
+                    });
+                finishing.await.map_err(NodeError::Streams)?;
                 let bootstrap = self.bootstrap_mode(streams, id);
                 let partition =
                     self.start_partition(id, None, bootstrap, partitions.watch_streams()).await?;
-                let Some(partition) = partition else { return Ok(()) };
+                let Some((id, group, state_machine)) = partition else { return Ok(()) };
                 let policy =
                     streams.for_partition(id).map(|it| it.policy(&partitions.stream_defaults()));
-                if let Some(policy) = policy {
-                    partition.log.set_segment_bytes(policy.segment_bytes);
-                    partition.set_quota(if policy.is_unlimited() {
-                        FIRST_QUOTA_BYTES
-                    } else {
-                        u64::MAX
-                    });
-                }
-                partition.group().set_electable(true);
-                partitions.insert(partition);
+                partitions.insert(id, group, state_machine, |partition| {
+                    if let Some(policy) = policy {
+                        partition.log.set_segment_bytes(policy.segment_bytes);
+                        partition.set_quota(if policy.is_unlimited() {
+                            FIRST_QUOTA_BYTES
+                        } else {
+                            u64::MAX
+                        });
+                    }
+                    partition.group().set_electable(true);
+                });
                 Ok(())
             });
         let results: Vec<Result<(), NodeError>> =
@@ -126,8 +154,12 @@ impl NodeContext {
         partitions: &Partitions,
         streams: &Arc<StreamTable>,
     ) -> io::Result<()> {
+        // A removed broker may still be a voter that no assignment lists. It stops when no group needs it.
+        let is_member = !self.rpc_handler.is_removed();
+        let is_revoked =
+            |id| streams.is_deleted(id) || is_member && streams.is_revoked(id, self.config.broker);
         let deleted: Vec<_> =
-            partitions.all().iter().filter(|it| streams.is_deleted(it.id)).cloned().collect();
+            partitions.all().iter().filter(|it| is_revoked(it.id)).cloned().collect();
         let closing =
             deleted.into_iter().map(|partition| self.close_replica(partitions, partition));
         stream::iter(closing).buffer_unordered(GROUPS_AT_ONCE).count().await;
@@ -135,28 +167,44 @@ impl NodeContext {
         let (data_dir, disk) = (self.data_dir.clone(), self.environment.disk.clone());
         let dir = data_dir.clone();
         let mut deleted = spawn_blocking_io(move || dir.partition_dirs()).await?;
-        deleted.retain(|id| streams.is_deleted(*id));
+        deleted.retain(|id| is_revoked(*id));
         if deleted.is_empty() {
             return Ok(());
         }
         // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a full
-        // disk the logs are deleted regardless, to free space.
+        // disk the logs of deleted streams are deleted regardless, to free space.
         if let Err(error) = partitions.metadata_group.checkpoint().await
-            && error.kind() != io::ErrorKind::StorageFull
+            && (error.kind() != io::ErrorKind::StorageFull
+                || !deleted.iter().all(|id| streams.is_deleted(*id)))
         {
             return Err(error);
         }
+        let streams = streams.clone();
         spawn_blocking_io(move || {
-            deleted.into_iter().try_for_each(|id| remove_dir_all(&*disk, &data_dir.partition(id)))
+            deleted.into_iter().try_for_each(|id| match streams.is_deleted(id) {
+                true => remove_dir_all(&*disk, &data_dir.partition(id)),
+                false => delete_dir(&*disk, &data_dir.partition(id)),
+            })
         })
         .await
     }
 
     async fn close_replica(&self, partitions: &Partitions, partition: Arc<Partition>) {
-        partition.stop.cancel();
+        partitions.detach(&partition);
         self.rpc_handler.unregister(partition.group().id());
         // The result does not matter, because the directory is deleted.
         let _ = partition.group().clone().shutdown().await;
         partitions.remove(partition.id);
     }
+}
+
+/// Deletes the directory of a replica, so that after a crash it is complete, or empty, or has the marker.
+fn delete_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    disk.create(&dir.join(DELETION_MARKER))?;
+    disk.sync_dir(dir)?;
+    for name in disk.list(dir)?.into_iter().filter(|name| name != DELETION_MARKER) {
+        disk.remove(&dir.join(name))?;
+    }
+    disk.sync_dir(dir)?;
+    remove_dir_all(disk, dir)
 }

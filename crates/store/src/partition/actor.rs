@@ -19,7 +19,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -27,10 +26,10 @@ use super::MAILBOX_BATCHES_MAX;
 use super::append_result::ProduceError;
 use super::follower::FollowerState;
 use super::forward_session::ForwardSessions;
-use super::leader::{LeaderState, Proposer, no_leader_error};
+use super::leader::{LeaderState, no_leader_error};
+use super::leader_tracker::LeaderTracker;
 use super::mailbox::MailboxReceiver;
 use super::pending_batch::{BatchWaiter, PendingBatch};
-use super::state_machine::AppliedState;
 use crate::replication::{GroupId, Peers, Role};
 
 /// The maximum size in bytes of a batch that is made by merging small batches. It is large enough to make the cost per
@@ -50,11 +49,10 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// The task that decides the order of a partition's records.
 pub struct PartitionActor {
     pub(super) group: GroupId,
-    pub(super) proposer: Arc<dyn Proposer>,
-    pub(super) applied_state: Arc<AppliedState>,
+
     pub(super) forward_sessions: Arc<ForwardSessions>,
     pub(super) peers: Arc<Peers>,
-    pub(super) roles: watch::Receiver<Role>,
+    pub(super) leader: LeaderTracker,
     pub(super) mailbox: MailboxReceiver,
     pub(super) stop: CancellationToken,
     pub(super) state: ActorState,
@@ -109,7 +107,7 @@ impl PartitionActor {
         tokio::select! {
             biased;
             () = route.next() => {}
-            Ok(()) = self.roles.changed() => {}
+            () = self.leader.changed() => {}
             () = self.mailbox.notified(), if is_inline => {}
             batch = self.mailbox.recv(), if has_capacity && !is_inline => match batch {
                 Some(batch) => self.enqueue(batch),
@@ -183,7 +181,8 @@ impl PartitionActor {
             && first.deadline().is_none_or(|deadline| deadline <= now)
         {
             let Some(first) = self.state.queue.pop_front() else { break };
-            let error = |_: &BatchWaiter| no_leader_error(&*self.proposer);
+            let error =
+                |_: &BatchWaiter| no_leader_error(self.leader.replica().map(|it| &*it.proposer));
             if let Some(remaining) = first.retain(|waiter| waiter.deadline > now, error) {
                 self.state.queue.push_front(remaining);
             }
@@ -193,7 +192,7 @@ impl PartitionActor {
     /// Handles a change of leader: stops sending batches to the old leader, and starts sending them to the
     /// new leader.
     fn update_route(&mut self) {
-        let (role, now) = (*self.roles.borrow_and_update(), Instant::now());
+        let (role, now) = (self.leader.role(), Instant::now());
         let ended = match &mut self.state.route {
             AppendRoute::Unavailable => false,
             AppendRoute::Leader(leader) => {
@@ -214,15 +213,21 @@ impl PartitionActor {
             self.revalidate_queue();
         }
         let backoff = self.state.backoff;
-        let is_backing_off =
-            backoff.is_some_and(|(failed_role, until)| failed_role == role && now < until);
+        // A guessed leader changes with every failure, so that change does not end the backoff.
+        let is_backing_off = backoff.is_some_and(|(failed_role, until)| {
+            (failed_role == role || self.leader.uses_hint()) && now < until
+        });
         if matches!(self.state.route, AppendRoute::Unavailable) && !is_backing_off {
             self.state.route = match role {
-                Role::Leader(term) => AppendRoute::Leader(LeaderState::new(
-                    term,
-                    self.proposer.clone(),
-                    self.applied_state.clone(),
-                )),
+                Role::Leader(term) => {
+                    self.leader.replica().map_or(AppendRoute::Unavailable, |it| {
+                        AppendRoute::Leader(LeaderState::new(
+                            term,
+                            it.proposer.clone(),
+                            it.applied_state.clone(),
+                        ))
+                    })
+                }
                 // Most partitions get no records at this broker, and so need no stream to their leader.
                 Role::Follower(_) if self.state.queue.is_empty() => AppendRoute::Unavailable,
                 Role::Follower(leader) => {
@@ -240,6 +245,7 @@ impl PartitionActor {
             AppendRoute::Unavailable => return,
             AppendRoute::Leader(leader) => (Role::Leader(leader.term()), leader.into_rejected()),
             AppendRoute::Follower(follower) => {
+                self.leader.report_failure(follower.leader());
                 (Role::Follower(follower.leader()), follower.into_rejected())
             }
         };

@@ -38,7 +38,7 @@ pub async fn run(
             .map(|it| it.id)
             .collect::<Vec<_>>()
         {
-            let Some(partition) = partitions.get(id) else { continue };
+            let Some(partition) = partitions.replica(id) else { continue };
             let started_us = clock.monotonic_us();
             match compress_next(&partition).await {
                 Ok(None) => continue,

@@ -16,6 +16,7 @@ use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::RecordBatch;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::{Semaphore, watch};
 
@@ -36,6 +37,10 @@ const BYTES_MAX: u32 = 16 << 20;
 const BATCHES_MAX: usize = 64;
 
 const NOT_LEADER: ForwardResponse = ForwardResponse::Batch(Err(ProduceError::NotLeader));
+
+/// Applies the limits that a broker without a replica cannot check. Returns the reason if a batch is refused.
+pub type ForwardCheck =
+    Box<dyn Fn(&RecordBatch) -> BoxFuture<'_, Result<(), String>> + Send + Sync>;
 
 /// Accepts other brokers' records for one partition. Clones share one memory limit.
 #[derive(Clone)]
@@ -67,9 +72,15 @@ impl ForwardReceiver {
         &self,
         from: BrokerId,
         bodies: BoxStream<'static, Bytes>,
+        check: ForwardCheck,
     ) -> ResponseStream {
-        let connection =
-            ForwardConnection { receiver: self.clone(), from, session: None, is_closed: false };
+        let connection = ForwardConnection {
+            receiver: self.clone(),
+            from,
+            check,
+            session: None,
+            is_closed: false,
+        };
         let pending_responses =
             stream::unfold((connection, bodies), |(mut connection, mut bodies)| async move {
                 if connection.is_closed {
@@ -100,6 +111,7 @@ impl ForwardReceiver {
 struct ForwardConnection {
     receiver: ForwardReceiver,
     from: BrokerId,
+    check: ForwardCheck,
     session: Option<ForwardSessionId>,
     is_closed: bool,
 }
@@ -134,6 +146,11 @@ impl ForwardConnection {
         streams_version: u64,
         session: ForwardSessionId,
     ) -> PendingResponse {
+        if let Err(reason) = (self.check)(&body).await {
+            return PendingResponse::Ready(ForwardResponse::Batch(Err(ProduceError::NotStored(
+                reason,
+            ))));
+        }
         let bytes = u32::try_from(body.bytes.len()).unwrap_or(BYTES_MAX);
         let memory = self.receiver.memory.clone();
         let Ok(permit) = memory.acquire_many_owned(bytes.min(BYTES_MAX)).await else {

@@ -323,7 +323,7 @@ impl LeaderState {
             entry.batch.expire_waiters(now, &error);
         }
         let rejected = std::mem::take(&mut self.rejected).into_iter();
-        let error = |_: &BatchWaiter| no_leader_error(&*self.proposer);
+        let error = |_: &BatchWaiter| no_leader_error(Some(&*self.proposer));
         self.rejected = rejected.filter_map(|it| it.retain(|w| w.deadline > now, error)).collect();
     }
 }
@@ -347,8 +347,8 @@ pub(super) fn unknown_outcome(reason: &str) -> ProduceError {
 
 /// Returns the error for records that are not stored because the partition has no leader. They were neither forwarded
 /// to another broker nor proposed to Raft.
-pub(super) fn no_leader_error(proposer: &dyn Proposer) -> ProduceError {
-    ProduceError::NotStored(match proposer.failure() {
+pub(super) fn no_leader_error(proposer: Option<&dyn Proposer>) -> ProduceError {
+    ProduceError::NotStored(match proposer.and_then(Proposer::failure) {
         None => "no broker leads this partition".to_owned(),
         Some(reason) => format!(
             "no other broker leads this partition, and this broker accepts no more writes until it is restarted ({reason})"

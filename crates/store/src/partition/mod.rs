@@ -11,6 +11,9 @@
 //! producer sequences and retained records, updates the queues, and advances the high watermark, up to which readers
 //! may read.
 //!
+//! The actor belongs to the [`PartitionProxy`], which every broker has for every partition. A [`Partition`] is a local
+//! replica. A broker without one reads from another broker ([`query`]).
+//!
 //! Invariant: start ≤ high watermark ≤ the log's end.
 
 mod actor;
@@ -22,10 +25,16 @@ mod follower;
 mod forward_codec;
 mod forward_receiver;
 mod forward_session;
+pub mod lag_cache;
 mod leader;
+mod leader_tracker;
 mod mailbox;
 mod pending_batch;
+mod proxy;
+pub mod query;
 pub mod queues;
+pub mod remote_cache;
+pub mod remote_log;
 pub mod retained;
 pub mod scrub;
 pub mod sequences;
@@ -34,38 +43,41 @@ mod set;
 mod state_machine;
 pub mod topics;
 
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-pub use actor::PartitionActor;
 use aklight_common::record::RecordBatch;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern, RaftIndex, Term};
 use aklight_log::{Log, TopicCounts};
 pub use append_result::{AppendOutcome, AppendResult, ProduceError};
 use bytes::Bytes;
+pub use forward_receiver::ForwardCheck;
 use forward_receiver::ForwardReceiver;
 use forward_session::ForwardSessions;
 use futures_util::stream::BoxStream;
 use mailbox::Mailbox;
 pub use pending_batch::PendingBatch;
 use pending_batch::ResponseReceiver;
+pub use proxy::{PartitionProxy, PartitionState, ProxyContext};
 use queues::PartitionQueues;
 use retained::RetainedRecords;
 pub use set::{Partitions, find_in, newest_retained};
 use state_machine::{AppliedState, PartitionCommand};
 pub use state_machine::{
-    PartitionContext, PartitionStateMachine, base_manifest, series_manifest, snapshot_files,
+    PartitionContext, PartitionStateMachine, base_manifest, is_remote_command, localized_state,
+    series_manifest, snapshot_files,
 };
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use topics::TopicIndex;
 
+use self::remote_log::{RemoteLog, RemoteLogChange};
 use crate::base::{BaseDir, PartitionBase};
 use crate::error::StoreError;
 use crate::replication::{GroupHealth, Peers, Proposal, RaftGroup, ResponseStream};
 use crate::stats::WritePathCounts;
-use crate::streams::Stream;
 
 /// The maximum number of batches in a partition's mailbox, and also in its actor's queue. The broker's memory budget
 /// counts only the bytes of the records, so this limit is needed to bound the overhead of many tiny batches.
@@ -75,7 +87,10 @@ const MAILBOX_BATCHES_MAX: usize = 1024;
 /// for a second election if the first has no winner.
 pub const PRODUCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A partition, as it is used by readers and by writers of records.
+/// The longest time between two requests of a backup for which a partition stays pinned.
+const PIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The local replica of a partition.
 pub struct Partition {
     pub id: PartitionId,
     pub log: Log,
@@ -88,8 +103,11 @@ pub struct Partition {
     pub(crate) queues: Arc<PartitionQueues>,
     /// Notified when messages must move to another queue.
     pub(crate) move_ready: Notify,
-    /// The offset up to which records were matched against the watched patterns (`read/pattern_watch.rs`).
-    pub(crate) scanned: AtomicU64,
+    /// Until when a backup needs the log and the files to stay as they are.
+    pinned_until: parking_lot::Mutex<Option<Instant>>,
+    /// The counts for other brokers. That for this broker's own clients is locked while they wait for other brokers.
+    pub(crate) lag_cache: tokio::sync::Mutex<lag_cache::LagCache>,
+
     state_machine: Arc<PartitionStateMachine>,
     forward_sessions: Arc<ForwardSessions>,
     applied_state: Arc<AppliedState>,
@@ -99,49 +117,55 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// Creates a partition, and the actor that decides the order of its records. No record is stored before the actor
-    /// runs.
-    pub fn new(
-        id: PartitionId,
+    fn new(
+        proxy: &PartitionProxy,
         group: RaftGroup,
         state_machine: Arc<PartitionStateMachine>,
-        peers: Arc<Peers>,
-        stop: CancellationToken,
-    ) -> (Self, PartitionActor) {
-        let (mailbox, mailbox_receiver) = Mailbox::new();
-        let forward_sessions = Arc::new(ForwardSessions::default());
-        let applied_state = state_machine.applied_state.clone();
-        let actor = PartitionActor {
-            group: group.id(),
-            proposer: Arc::new(group.clone()),
-            applied_state: applied_state.clone(),
-            forward_sessions: forward_sessions.clone(),
-            peers: peers.clone(),
-            roles: group.roles(),
-            mailbox: mailbox_receiver,
-            stop: stop.clone(),
-            state: actor::ActorState::default(),
-        };
-        let forward_receiver =
-            ForwardReceiver::new(mailbox.clone(), group.roles(), forward_sessions.clone());
-        let partition = Self {
-            forward_receiver,
+    ) -> Self {
+        let (mailbox, forward_sessions) = (proxy.mailbox.clone(), proxy.forward_sessions.clone());
+        Self {
+            forward_receiver: ForwardReceiver::new(
+                mailbox.clone(),
+                group.roles(),
+                forward_sessions.clone(),
+            ),
             high_watermark: state_machine.high_watermark(),
             queues: state_machine.applied_state.queues.clone(),
             move_ready: Notify::new(),
-            scanned: AtomicU64::new(0),
-            id,
+            pinned_until: Default::default(),
+            lag_cache: Default::default(),
+            id: proxy.id,
             log: group.log().clone(),
             topics: state_machine.topics.clone(),
             group,
-            peers,
-            stop,
+            peers: proxy.context.peers.clone(),
+            stop: proxy.stop.child_token(),
             forward_sessions,
-            applied_state,
+            applied_state: state_machine.applied_state.clone(),
             mailbox,
             state_machine,
-        };
-        (partition, actor)
+        }
+    }
+
+    pub fn state(&self) -> PartitionState {
+        PartitionState {
+            start: self.start().0,
+            end: self.end().0,
+            bytes: self.bytes(),
+            remote_bytes: self.base().remote_bytes(),
+            leader: self.group.role().leader(self.peers.me()).map(|broker| broker.0),
+            has_client_topics: self.topics.has_client_topics(),
+        }
+    }
+
+    /// Returns the sequence numbers of all producers in the local replica.
+    pub fn sequences(&self) -> Vec<sequences::ProducerCheckpoint> {
+        self.applied_state.sequences.save(Offset(u64::MAX))
+    }
+
+    /// Whether the replica is being deleted.
+    pub fn is_detached(&self) -> bool {
+        self.applied_state.admission.streams.borrow().is_revoked(self.id, self.peers.me())
     }
 
     /// Returns the log start offset.
@@ -149,7 +173,8 @@ impl Partition {
         // The log is read first, because the base is extended before the log is purged.
         let (log_start, base) = (self.log.bounds().start_offset, self.base().bounds);
         let start = if log_start.0 > base.end { log_start } else { Offset(base.start) };
-        start.max(self.deleted_before()).min(self.end())
+        let remote_start = Offset(self.state_machine.remote_log.read().start);
+        start.max(self.deleted_before()).max(remote_start).min(self.end())
     }
 
     /// Returns the offset before which a user has deleted the records.
@@ -161,20 +186,54 @@ impl Partition {
     /// if the pattern is not written to this partition any more. Otherwise it is always true.
     pub fn may_have_lost(&self, pattern: &Pattern, from: Offset) -> bool {
         let streams = self.applied_state.admission.streams.borrow().clone();
-        let Some(stream) = streams.for_partition(self.id).filter(|it| it.overlaps(pattern)) else {
-            return false;
-        };
-        let has_claimed = |other: &Arc<Stream>| {
-            other.id != stream.id
-                && other.ranges[0].fences.contains_key(&self.id.0)
-                && other.topics.iter().any(|claim| claim.covers(pattern))
-        };
-        !streams.iter().any(has_claimed) || self.topics.has_lost(pattern, from)
+        streams.may_have_lost(self.id, pattern, || self.topics.has_lost(pattern, from))
     }
 
     /// Returns the records before the start of the Raft log.
     pub fn base(&self) -> Arc<PartitionBase> {
         self.state_machine.base.read().clone()
+    }
+
+    /// Postpones retention and compaction for a while, unless the disk is short of space.
+    pub fn pin(&self) {
+        *self.pinned_until.lock() = Some(Instant::now() + PIN_TIMEOUT);
+        self.group.mark_sending_files();
+    }
+
+    pub fn unpin(&self) {
+        *self.pinned_until.lock() = None;
+    }
+
+    /// Whether the leader has deleted objects that this replica still uses. Its next round of retention drops them.
+    pub fn names_deleted_objects(&self) -> bool {
+        let (remote, base, blocks) =
+            (self.remote_log(), self.base(), self.series().tsdb.manifest().blocks);
+        let mut objects = base
+            .files
+            .iter()
+            .map(|it| it.stored)
+            .filter(|it| it.object.is_some() && it.end <= remote.start);
+        objects.any(|file| remote.segments.iter().all(|it| it.file != file))
+            || blocks.iter().any(|it| it.is_remote && Some(it.day()) <= remote.last_deleted_day)
+    }
+
+    pub fn is_pinned(&self) -> bool {
+        self.pinned_until.lock().is_some_and(|until| Instant::now() < until)
+    }
+
+    pub fn remote_log(&self) -> Arc<RemoteLog> {
+        self.state_machine.remote_log.read().clone()
+    }
+
+    /// Commits a change of the remote log, if this broker still leads in `term`.
+    ///
+    /// # Errors
+    /// When it is not certain that the change is committed.
+    pub async fn change_remote_log(&self, change: RemoteLogChange, term: Term) -> io::Result<()> {
+        let command = Proposal::command(PartitionCommand::Remote(change).encode(), 0);
+        let committed =
+            async { self.group.committed(self.group.propose(command, term).await?).await };
+        tokio::time::timeout(PRODUCE_TIMEOUT, committed).await?.map(drop).map_err(io::Error::other)
     }
 
     pub fn series(&self) -> &series::PartitionSeries {
@@ -270,17 +329,9 @@ impl Partition {
         &self,
         from: BrokerId,
         bodies: BoxStream<'static, Bytes>,
+        check: ForwardCheck,
     ) -> ResponseStream {
-        self.forward_receiver.serve(from, bodies)
-    }
-
-    /// Accepts a batch. Stores it in the caller's thread if that is possible. Otherwise queues it for the actor, and
-    /// waits while that queue is full.
-    ///
-    /// # Errors
-    /// Returns the batch when the broker is shutting down.
-    pub async fn submit(&self, batch: PendingBatch) -> Result<(), Box<PendingBatch>> {
-        self.mailbox.send_or_append_inline(batch).await
+        self.forward_receiver.serve(from, bodies, check)
     }
 
     /// Returns how often this partition took each write path of a single replica.
@@ -332,7 +383,7 @@ impl Partition {
         (batch, receiver): (PendingBatch, ResponseReceiver),
     ) -> Result<AppendResult, StoreError> {
         // At shutdown, the batch is returned. Dropping it ends the wait below.
-        let _ = self.submit(batch).await;
+        let _ = self.mailbox.send_or_append_inline(batch).await;
         let stopping = |_| StoreError::Unknown("the broker is shutting down".to_owned());
         receiver.await.map_err(stopping)?.map_err(StoreError::from)
     }

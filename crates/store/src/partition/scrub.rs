@@ -57,19 +57,21 @@ impl Scrubber {
     fn group(&self, id: GroupId) -> Option<RaftGroup> {
         match id {
             GroupId::Metadata => Some(self.partitions.metadata_group.clone()),
-            GroupId::Partition(id) => Some(self.partitions.get(id)?.group().clone()),
+            GroupId::Partition(id) => Some(self.partitions.replica(id)?.group().clone()),
         }
     }
 
     /// Reads the files of a partition's base, and its blocks.
     async fn scrub_files(&self, id: PartitionId) {
-        for file in self.partitions.get(id).map(|it| it.state_machine.files()).unwrap_or_default() {
-            let Some(partition) = self.partitions.get(id) else { return };
+        for file in
+            self.partitions.replica(id).map(|it| it.state_machine.files()).unwrap_or_default()
+        {
+            let Some(partition) = self.partitions.replica(id) else { return };
             let bytes = file.bytes;
             let text = format!("{} is missing or has a wrong checksum", file.name);
             let is_intact = spawn_blocking_io(move || partition.group().verify_file(&file));
             // Compaction may have replaced the file in the meantime, or its stream may have been deleted.
-            let is_intact = is_intact.await.ok().filter(|_| self.partitions.get(id).is_some());
+            let is_intact = is_intact.await.ok().filter(|_| self.partitions.replica(id).is_some());
             let Some(is_intact) = is_intact else { continue };
             let corruption = (!is_intact).then_some(text);
             self.report(GroupId::Partition(id), bytes, corruption).await;
@@ -108,11 +110,10 @@ mod tests {
     use aklight_common::{BrokerId, RaftIndex};
     use aklight_log::{Batch, BatchKind, Log, LogOptions, MemoryDisk, Retention};
     use tokio::sync::watch;
-    use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::metadata::MetadataStateMachine;
-    use crate::partition::{Partition, PartitionStateMachine};
+    use crate::partition::PartitionStateMachine;
     use crate::replication::{
         BootstrapMode, GroupConfig, NoPeers, Peer, Peers, ReplicatedStateMachine,
     };
@@ -136,7 +137,16 @@ mod tests {
             .expect("it opens");
         let bootstrap =
             BootstrapMode::Members(vec![Peer { id: BrokerId(1), address: String::new() }]);
-        let config = GroupConfig { id, log, state_machine, peers: no_peers(), bootstrap };
+        let config = GroupConfig {
+            id,
+            log,
+            state_machine,
+            peers: no_peers(),
+            bootstrap,
+            is_only_replica: true,
+            floor: None,
+            is_throttled: false,
+        };
         RaftGroup::start(config).await.expect("it starts")
     }
 
@@ -160,7 +170,7 @@ mod tests {
         let group = start_group(disk, (GroupId::Partition(id), DIR), state.clone()).await;
         let log = group.log().clone();
         fill(&log);
-        let (partition, _) = Partition::new(id, group, state, no_peers(), CancellationToken::new());
+
         let metadata = Arc::new(MetadataStateMachine::default());
         let metadata = start_group(disk, (GroupId::Metadata, "/metadata.log"), metadata).await;
         let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
@@ -168,12 +178,19 @@ mod tests {
             retention: Retention::default(),
             segment_bytes: 4096,
             disk_bytes: None,
+            local_bytes: None,
         };
-        let open = vec![Arc::new(partition)];
+        let (cache, actors, stop) = Default::default();
         let partitions = Arc::new(Partitions::new(
-            open,
-            streams,
-            commits,
+            vec![(id, group, state)],
+            crate::partition::ProxyContext {
+                peers: no_peers(),
+                streams,
+                commits,
+                cache,
+                actors,
+                stop,
+            },
             metadata,
             (defaults, watch::Sender::default().subscribe()),
             Arc::default(),

@@ -1,13 +1,13 @@
 //! The series store of a replica, and how far it lags behind the log. `crate::series` fills and maintains it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use aklight_common::Offset;
 use aklight_tsdb::{BlockCache, BlockMeta, Manifest, Tsdb};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::base::BaseDir;
 use crate::replication::SnapshotFile;
@@ -23,6 +23,9 @@ const LAG_BYTES_MAX: u64 = 8 << 20;
 /// The memory for the index pages of all blocks, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
 
+/// The number of reads of the series stores that run at a time for other brokers.
+const REMOTE_QUERIES_MAX: usize = 4;
+
 /// The longest text of a number.
 const NUMBER_BYTES_MAX: usize = 32;
 
@@ -35,12 +38,26 @@ pub struct SharedSeriesState {
     pub progress: Notify,
     /// The samples in records that were not valid.
     pub skipped_samples: Counter,
+    /// The number of active series in all stores, as last counted.
+    pub active_series: AtomicUsize,
+    /// Limits how many queries of other brokers run at a time.
+    pub remote_queries: Arc<Semaphore>,
+    /// The last day that this broker's retention has deleted since it started, counted from the Unix epoch.
+    pub last_deleted_day: Mutex<Option<i64>>,
 }
 
 impl SharedSeriesState {
     pub fn new(skipped_samples: Counter) -> Arc<Self> {
         let cache = Arc::new(BlockCache::new(CACHE_BYTES));
-        Arc::new(Self { cache, wake: Notify::new(), progress: Notify::new(), skipped_samples })
+        Arc::new(Self {
+            cache,
+            wake: Notify::new(),
+            progress: Notify::new(),
+            skipped_samples,
+            active_series: 0.into(),
+            remote_queries: Arc::new(Semaphore::new(REMOTE_QUERIES_MAX)),
+            last_deleted_day: Mutex::default(),
+        })
     }
 }
 
@@ -71,13 +88,22 @@ pub fn may_have_samples(payload: &[u8]) -> bool {
     payload.len() <= NUMBER_BYTES_MAX || payload[0] == b'{' || payload[0] <= b' '
 }
 
+/// Returns the file of a block, unless the block is in the object store.
+pub fn local_block_file(block: &BlockMeta) -> Option<SnapshotFile> {
+    (!block.is_remote).then(|| block_file(block))
+}
+
 pub fn block_file(block: &BlockMeta) -> SnapshotFile {
     SnapshotFile { name: block.file_name(), bytes: block.bytes, crc: block.crc }
 }
 
 impl PartitionSeries {
     pub(super) fn new(dir: &BaseDir, shared: Arc<SharedSeriesState>) -> Self {
-        let tsdb = Tsdb::new(dir.disk.clone(), dir.path.clone(), shared.cache.clone());
+        let tsdb =
+            Tsdb::new(dir.disk.clone(), dir.path.clone(), shared.cache.clone()).with_remote({
+                let remote = dir.remote.clone();
+                move |block| remote.open(&block.file_name(), block.bytes)
+            });
         let (append_lock, compaction_lock, appended_ms, lag_bytes, samples_end) =
             Default::default();
         Self { tsdb, shared, append_lock, compaction_lock, appended_ms, lag_bytes, samples_end }

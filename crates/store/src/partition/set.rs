@@ -1,9 +1,8 @@
-//! The partitions that are open on this broker, and the table of streams that they belong to.
+//! The proxies of all partitions, the replicas that are open on this broker, and the table of streams that they belong to.
 //!
 //! The set follows the table with a short delay (`node/streams.rs`). So a partition of the table may not be open yet,
 //! and a partition of a deleted stream may still be open.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -11,10 +10,11 @@ use aklight_common::partitioner::Partitioner;
 use aklight_common::queue::QueueName;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_protocol::api::RetentionSetting;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use super::Partition;
 use super::retained::RetainedEntry;
+use super::{Partition, PartitionProxy, PartitionStateMachine, ProxyContext};
 use crate::error::StoreError;
 use crate::replication::RaftGroup;
 use crate::streams::{Stream, StreamDefaults, StreamTable};
@@ -22,7 +22,7 @@ use crate::streams::{Stream, StreamDefaults, StreamTable};
 /// The maximum size of all retained records, in bytes. On a small disk, retention sets a lower limit.
 const RETAINED_BYTES_MAX: u64 = 1 << 30;
 
-/// The open partitions at one moment, in the order of their ids.
+/// The open replicas at one moment, in the order of their ids.
 pub type PartitionList = Arc<Vec<Arc<Partition>>>;
 
 /// All partitions of the broker.
@@ -40,23 +40,27 @@ pub struct Partitions {
     stored_retention: watch::Receiver<RetentionSetting>,
     /// How many more bytes the streams without limits may write, together, beyond the quotas of their partitions.
     pub shared_quota_bytes: Arc<AtomicI64>,
+    context: Arc<ProxyContext>,
     open: watch::Sender<PartitionList>,
+    proxies: RwLock<Arc<Vec<Arc<PartitionProxy>>>>,
     streams: watch::Receiver<Arc<StreamTable>>,
     retained_bytes_max: AtomicU64,
 }
 
 /// Looks up a partition in a list that is ordered by id.
-pub fn find_in(partitions: &[Arc<Partition>], id: PartitionId) -> Option<&Arc<Partition>> {
+pub fn find_in(
+    partitions: &[Arc<PartitionProxy>],
+    id: PartitionId,
+) -> Option<&Arc<PartitionProxy>> {
     let search = || partitions.get(partitions.binary_search_by_key(&id, |it| it.id).ok()?);
     partitions.get(id.0 as usize).filter(|partition| partition.id == id).or_else(search)
 }
 
 impl Partitions {
-    /// Creates the set. `open` is ordered by id, and has at least the partitions of the stream `default`.
+    /// Creates the set. `replicas` has at least those of the stream `default`.
     pub fn new(
-        open: Vec<Arc<Partition>>,
-        streams: watch::Receiver<Arc<StreamTable>>,
-        commits: Arc<watch::Sender<u64>>,
+        replicas: Vec<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>,
+        context: ProxyContext,
         metadata_group: RaftGroup,
         (configured_defaults, stored_retention): (
             StreamDefaults,
@@ -64,19 +68,28 @@ impl Partitions {
         ),
         shared_quota_bytes: Arc<AtomicI64>,
     ) -> Self {
-        let count = streams.borrow().default_stream().partition_count();
-        Self {
-            default: open[..count as usize].to_vec(),
+        let table = context.streams.borrow().clone();
+        let count = table.default_stream().partition_count();
+        let mut set = Self {
+            default: Vec::new(),
             partitioner: Partitioner::new(count),
-            commits,
+            commits: context.commits.clone(),
             metadata_group,
             configured_defaults,
             stored_retention,
             shared_quota_bytes,
-            open: watch::channel(Arc::new(open)).0,
-            streams,
+            open: watch::Sender::default(),
+            proxies: RwLock::default(),
+            streams: context.streams.clone(),
+            context: Arc::new(context),
             retained_bytes_max: RETAINED_BYTES_MAX.into(),
+        };
+        for (id, group, state_machine) in replicas {
+            set.insert(id, group, state_machine, |_| ());
         }
+        set.update_proxies(&table);
+        set.default = set.all()[..count as usize].to_vec();
+        set
     }
 
     /// Returns the limits that replace the flags of this broker.
@@ -93,6 +106,10 @@ impl Partitions {
         defaults
     }
 
+    pub const fn has_object_store(&self) -> bool {
+        self.configured_defaults.local_bytes.is_some()
+    }
+
     pub fn streams(&self) -> Arc<StreamTable> {
         self.streams.borrow().clone()
     }
@@ -105,30 +122,52 @@ impl Partitions {
         (id.0 as usize) < self.default.len()
     }
 
+    /// Returns the local replicas, including those that are not complete yet.
     pub fn all(&self) -> PartitionList {
         self.open.borrow().clone()
     }
 
-    /// Returns the open partitions among `ids`.
-    pub fn select(&self, ids: impl IntoIterator<Item = PartitionId>) -> Vec<Arc<Partition>> {
-        let open = self.all();
+    /// Returns the local replicas among `ids`, as in [`Self::all`].
+    pub fn replicas(&self, ids: impl IntoIterator<Item = PartitionId>) -> Vec<Arc<Partition>> {
+        ids.into_iter().filter_map(|id| self.replica(id)).collect()
+    }
+
+    /// Returns the local replica of a partition, as in [`Self::all`].
+    pub fn replica(&self, id: PartitionId) -> Option<Arc<Partition>> {
+        let open = self.open.borrow();
+        open.binary_search_by_key(&id, |it| it.id).ok().map(|index| open[index].clone())
+    }
+
+    /// Returns the proxies of all partitions in the order of their ids.
+    pub fn proxies(&self) -> Arc<Vec<Arc<PartitionProxy>>> {
+        self.proxies.read().clone()
+    }
+
+    /// Returns the proxies of those of these partitions that are open.
+    pub fn select(&self, ids: impl IntoIterator<Item = PartitionId>) -> Vec<Arc<PartitionProxy>> {
+        let open = self.proxies();
         ids.into_iter().filter_map(|id| find_in(&open, id).cloned()).collect()
     }
 
     /// Returns the open partitions that may hold records for one of the patterns.
-    pub fn covering(&self, patterns: &[Pattern]) -> Vec<Arc<Partition>> {
+    pub fn covering(&self, patterns: &[Pattern]) -> Vec<Arc<PartitionProxy>> {
         self.select(self.streams().covering(patterns))
     }
 
-    pub fn get(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        find_in(&self.open.borrow(), id).cloned()
+    pub fn get(&self, id: PartitionId) -> Option<Arc<PartitionProxy>> {
+        find_in(&self.proxies.read(), id).cloned()
+    }
+
+    /// Returns the local replica of a partition, if it is complete.
+    pub fn local(&self, id: PartitionId) -> Option<Arc<Partition>> {
+        find_in(&self.proxies.read(), id)?.local()
     }
 
     /// Returns the partition with this id.
     ///
     /// # Errors
     /// `NoPartition` if there is none, and `Unavailable` if this broker has not opened it yet.
-    pub fn find(&self, id: PartitionId) -> Result<Arc<Partition>, StoreError> {
+    pub fn find(&self, id: PartitionId) -> Result<Arc<PartitionProxy>, StoreError> {
         self.get(id).ok_or_else(|| {
             let streams = self.streams();
             if streams.for_partition(id).is_some() {
@@ -154,7 +193,7 @@ impl Partitions {
     }
 
     /// Waits until a partition is open and all its fences are known. Returns `None` if its stream was deleted.
-    pub async fn wait_until_writable(&self, id: PartitionId) -> Option<Arc<Partition>> {
+    pub async fn wait_until_writable(&self, id: PartitionId) -> Option<Arc<PartitionProxy>> {
         let is_fenced =
             |streams: &Arc<StreamTable>| streams.range_of(id).is_none_or(|it| it.is_fenced());
         self.streams.clone().wait_for(is_fenced).await.ok()?;
@@ -162,20 +201,82 @@ impl Partitions {
         self.get(id)
     }
 
-    pub fn insert(&self, partition: Arc<Partition>) {
-        self.open.send_modify(|open| {
-            let index = open.partition_point(|other| other.id < partition.id);
-            Arc::make_mut(open).insert(index, partition);
+    /// Returns the proxy of a partition. If there is none, `prepare` gets a new one before other threads can find it.
+    fn ensure_proxy(&self, id: PartitionId, prepare: impl FnOnce(&PartitionProxy)) {
+        match self.get(id) {
+            Some(proxy) => prepare(&proxy),
+            None => {
+                let proxy = PartitionProxy::start(id, self.context.clone());
+                prepare(&proxy);
+                let mut proxies = self.proxies.write();
+                let index = proxies.partition_point(|other| other.id < id);
+                Arc::make_mut(&mut proxies).insert(index, proxy);
+            }
+        }
+    }
+
+    /// Adds a local replica. `prepare` gets it before it accepts records. Only one task may change the set.
+    pub fn insert(
+        &self,
+        id: PartitionId,
+        group: RaftGroup,
+        state_machine: Arc<PartitionStateMachine>,
+        prepare: impl FnOnce(&Partition),
+    ) {
+        self.ensure_proxy(id, |proxy| {
+            let replica = Arc::new(Partition::new(proxy, group, state_machine));
+            prepare(&replica);
+            proxy.set_replica(
+                Some(&replica),
+                self.streams().is_replica(id, self.context.peers.me()),
+            );
+            self.open.send_modify(|open| {
+                let index = open.partition_point(|other| other.id < id);
+                Arc::make_mut(open).insert(index, replica);
+            });
         });
         self.notify_readers();
+    }
+
+    /// Stops using a local replica for clients. It stays in [`Self::all`] until it is removed.
+    pub fn detach(&self, replica: &Partition) {
+        self.get(replica.id).inspect(|proxy| proxy.set_replica(None, false));
+        replica.stop.cancel();
     }
 
     pub fn remove(&self, id: PartitionId) {
         self.open.send_modify(|open| Arc::make_mut(open).retain(|partition| partition.id != id));
     }
 
+    /// Makes the proxies follow a table. That of a partition with a complete replica here is added with the replica.
+    pub fn update_proxies(&self, streams: &StreamTable) {
+        let (me, deleted): (_, Vec<_>) = (
+            self.context.peers.me(),
+            self.proxies().iter().filter(|it| streams.is_deleted(it.id)).cloned().collect(),
+        );
+        if !deleted.is_empty() {
+            Arc::make_mut(&mut self.proxies.write()).retain(|proxy| !streams.is_deleted(proxy.id));
+            for proxy in deleted {
+                proxy.stop.cancel();
+                // Whoever still has the proxy must not keep the files of the replica open.
+                proxy.set_replica(None, false);
+            }
+        }
+        for (id, _, assignment) in streams.assignments() {
+            let (replica, is_complete) = (self.replica(id), assignment.replicas.contains(&me.0));
+            if replica.is_some() || !is_complete {
+                self.ensure_proxy(id, |proxy| {
+                    if proxy.is_local() != is_complete {
+                        proxy.set_replica(replica.as_ref(), is_complete);
+                    }
+                });
+            }
+        }
+        self.notify_readers();
+    }
+
     pub fn notify_readers(&self) {
-        self.commits.send_modify(|commits| *commits += 1);
+        self.context.notify_readers();
     }
 
     /// Returns the partition that holds a queue.
@@ -183,39 +284,22 @@ impl Partitions {
         &self.default[QueueName::partition_of(name, self.partitioner.partitions()).0 as usize]
     }
 
-    /// Returns a position for each of `partitions`. A position of 0 is left out, except in the stream `default`.
+    /// Collects positions. A position of 0 is left out, except in the stream `default`.
     pub fn positions(
         &self,
-        partitions: &[Arc<Partition>],
-        offset: impl Fn(&Partition) -> Offset,
+        positions: impl IntoIterator<Item = (PartitionId, Offset)>,
     ) -> PartitionOffsets {
-        let positions = partitions.iter().map(|partition| (partition.id, offset(partition)));
-        positions.filter(|(id, offset)| offset.0 > 0 || self.is_default(*id)).collect()
+        positions.into_iter().filter(|(id, offset)| offset.0 > 0 || self.is_default(*id)).collect()
     }
 
-    /// Returns the high watermarks of all partitions.
-    pub fn ends(&self) -> PartitionOffsets {
-        self.positions(&self.all(), Partition::end)
+    /// Returns the high watermarks of these partitions.
+    pub fn ends(&self, partitions: &[Arc<PartitionProxy>]) -> PartitionOffsets {
+        self.positions(partitions.iter().map(|it| (it.id, it.end())))
     }
 
-    /// Returns the partitions that may hold records of a topic of `stream`: its own, and those that it has fenced.
+    /// Returns the complete local replicas among [`Stream::related_partitions`].
     pub fn related(&self, stream: &Stream) -> Vec<Arc<Partition>> {
-        let fenced =
-            stream.ranges.iter().flat_map(|range| range.fences.keys().copied().map(PartitionId));
-        let mut ids: Vec<_> = fenced.chain(stream.partitions()).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        self.select(ids)
-    }
-
-    /// Returns the open partitions that may hold records of one of these topics, in the order of their ids.
-    pub fn for_topics(&self, topics: &[&str]) -> Vec<Arc<Partition>> {
-        let (table, mut streams) = (self.streams(), BTreeMap::new());
-        streams.extend(topics.iter().map(|topic| table.for_topic(topic)).map(|it| (it.id, it)));
-        let mut partitions: Vec<_> = streams.values().flat_map(|it| self.related(it)).collect();
-        partitions.sort_unstable_by_key(|it| it.id);
-        partitions.dedup_by_key(|it| it.id);
-        partitions
+        stream.related_partitions().into_iter().filter_map(|id| self.local(id)).collect()
     }
 
     /// Sets the share of the disk that retained records may take, in bytes.

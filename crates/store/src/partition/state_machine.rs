@@ -18,10 +18,11 @@ use tokio::sync::watch;
 
 use super::admission::AdmissionControl;
 use super::queues::PartitionQueues;
+use super::remote_log::{RemoteLog, RemoteLogChange};
 use super::retained::{RetainedCheckpoint, RetainedRecords};
 use super::sequences::{ProducerCheckpoint, ProducerSequences, SequenceCheckpointV1};
 use super::series::{
-    PartitionSeries, SharedSeriesState, block_file, is_sample_topic, may_have_samples,
+    PartitionSeries, SharedSeriesState, is_sample_topic, local_block_file, may_have_samples,
 };
 use super::topics::{TopicIndex, TopicsCheckpoint};
 use crate::base::{BaseBounds, BaseDir, BaseManifest, PartitionBase};
@@ -50,6 +51,8 @@ pub(super) enum PartitionCommand {
     Fence { version: u64 },
     /// Removes retained records that have a newer one in another partition: topic, and offset.
     ReleaseRetained(Vec<(String, u64)>),
+    /// Records an upload to the object store, or a deletion from it.
+    Remote(RemoteLogChange),
 }
 
 impl PartitionCommand {
@@ -85,6 +88,7 @@ pub struct PartitionStateMachine {
     /// A checkpoint holds this lock too, so that it has the topic counts that belong to the base.
     pub(super) base: RwLock<Arc<PartitionBase>>,
     pub(super) dir: BaseDir,
+    pub(super) remote_log: RwLock<Arc<RemoteLog>>,
     pub(super) series: PartitionSeries,
     high_watermark: watch::Sender<Offset>,
     commits: Arc<watch::Sender<u64>>,
@@ -109,6 +113,8 @@ struct PartitionCheckpoint {
     fence_version: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     series: Option<Manifest>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    remote: Option<RemoteLog>,
 }
 
 /// Splits the state of a partition into its two parts, and decodes the first.
@@ -143,7 +149,37 @@ pub fn series_manifest(state: &[u8]) -> io::Result<Manifest> {
 /// When the bytes are not such a state.
 pub fn snapshot_files(state: &[u8]) -> io::Result<Vec<SnapshotFile>> {
     let base = base_manifest(state)?.files.into_iter().map(|file| file.to_snapshot_file());
-    Ok(base.chain(series_manifest(state)?.blocks.iter().map(block_file)).collect())
+    Ok(base.chain(series_manifest(state)?.blocks.iter().filter_map(local_block_file)).collect())
+}
+
+/// Returns the state that a partition has if its objects are local files.
+///
+/// # Errors
+/// When the bytes are not the state in a checkpoint or snapshot.
+pub fn localized_state(state: &[u8]) -> io::Result<Vec<u8>> {
+    let (mut saved, queue_state) = decode_state(state)?;
+    saved
+        .base
+        .iter_mut()
+        .flat_map(|base| &mut base.files)
+        .for_each(|file| *file = file.localized());
+    saved.series.iter_mut().flat_map(|it| &mut it.blocks).for_each(|block| block.is_remote = false);
+    saved.remote = None;
+    encode_state(&saved, queue_state)
+}
+
+/// Whether a command in a partition's log concerns the object store.
+pub fn is_remote_command(command: &[u8]) -> bool {
+    matches!(serde_json::from_slice(command), Ok(PartitionCommand::Remote(_)))
+}
+
+fn encode_state(checkpoint: &PartitionCheckpoint, queue_state: &[u8]) -> io::Result<Vec<u8>> {
+    let mut bytes = serde_json::to_vec(checkpoint)?;
+    if !queue_state.is_empty() {
+        bytes.push(0);
+        bytes.extend(queue_state);
+    }
+    Ok(bytes)
 }
 
 impl PartitionStateMachine {
@@ -167,6 +203,7 @@ impl PartitionStateMachine {
             base,
             series: PartitionSeries::new(&dir, series),
             dir,
+            remote_log: RwLock::default(),
             high_watermark: watch::channel(Offset(0)).0,
             commits,
         }
@@ -179,7 +216,7 @@ impl PartitionStateMachine {
         commits: Arc<watch::Sender<u64>>,
     ) -> Self {
         let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
-        let dir = BaseDir { disk: Arc::new(aklight_log::MemoryDisk::new()), path: "/".into() };
+        let dir = BaseDir::local(Arc::new(aklight_log::MemoryDisk::new()), "/".into());
         Self::new(PartitionContext {
             id: PartitionId(0),
             timestamps,
@@ -204,7 +241,7 @@ impl PartitionStateMachine {
         *base = Arc::new(new);
     }
 
-    fn apply_command(&self, command: &[u8]) -> io::Result<()> {
+    fn apply_command(&self, index: RaftIndex, command: &[u8]) -> io::Result<()> {
         let AppliedState { admission, retained, .. } = &*self.applied_state;
         match serde_json::from_slice(command)? {
             PartitionCommand::Fence { version } => {
@@ -212,6 +249,9 @@ impl PartitionStateMachine {
             }
             PartitionCommand::ReleaseRetained(records) => {
                 records.iter().for_each(|(topic, first)| retained.release(topic, *first));
+            }
+            PartitionCommand::Remote(change) => {
+                Arc::make_mut(&mut self.remote_log.write()).apply(index, change)
             }
         }
         Ok(())
@@ -287,14 +327,11 @@ impl PartitionStateMachine {
             fence_version: Some(self.applied_state.admission.fence_version.load(Ordering::Acquire))
                 .filter(|version| *version > 0),
             series: Some(self.series.tsdb.manifest()).filter(|manifest| manifest.next_offset > 0),
+            remote: Some(RemoteLog::clone(&self.remote_log.read()))
+                .filter(|it| *it != RemoteLog::default()),
         };
-        let (mut bytes, queue_state) =
-            (serde_json::to_vec(&checkpoint)?, self.applied_state.queues.table().save()?);
-        if !queue_state.is_empty() {
-            bytes.push(0);
-            bytes.extend(queue_state);
-        }
-        Ok(bytes)
+        let queue_state = self.applied_state.queues.table().save()?;
+        encode_state(&checkpoint, &queue_state)
     }
 
     /// Records the time of the newest record. Records that this broker accepts from now on get timestamps after
@@ -335,7 +372,7 @@ fn decode_records<'a>(
 impl ReplicatedStateMachine for PartitionStateMachine {
     fn apply(&self, entry: &CommittedEntry<'_>) -> io::Result<()> {
         if entry.kind == BatchKind::Command {
-            return self.apply_command(&entry.body.bytes);
+            return self.apply_command(entry.index, &entry.body.bytes);
         }
         if entry.kind != BatchKind::Records {
             return Err(io::Error::new(
@@ -369,6 +406,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         // The base comes first, so that no reader looks for its records in the old log.
         let base = Arc::new(PartitionBase::open(&self.dir, saved.base.unwrap_or_default()));
         *self.base.write() = base.clone();
+        *self.remote_log.write() = Arc::new(saved.remote.unwrap_or_default());
         self.applied_state
             .admission
             .fence_version
@@ -399,7 +437,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
     fn files(&self) -> Vec<SnapshotFile> {
         let base = self.base.read().clone();
         let base = base.files.iter().map(|file| file.stored.to_snapshot_file());
-        base.chain(self.series.tsdb.manifest().blocks.iter().map(block_file)).collect()
+        base.chain(self.series.tsdb.manifest().blocks.iter().filter_map(local_block_file)).collect()
     }
 
     fn repairs_file(&self, file: &SnapshotFile) -> bool {

@@ -24,11 +24,13 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::leader::{ProposalFuture, Proposer};
+use super::leader_tracker::{ActorReplica, LeaderHint, LeaderTracker};
 use super::*;
 use crate::replication::{
     AppliedEntry, CommittedEntry, Envelope, GroupId, Peer, PeerError, PeerTransport, Proposal,
     ProposeError, ReplicatedStateMachine, Role, RpcKind,
 };
+use crate::streams::StreamTable;
 use crate::timestamp::TimestampGenerator;
 
 const BROKERS: u64 = 3;
@@ -292,7 +294,11 @@ impl PeerTransport for FakeTransport {
             let messages = stream::iter([first]).chain(messages).boxed();
             let disconnect = Arc::new(Notify::new());
             tokio::spawn(network.clone().deliver_requests(messages, sender, disconnect.clone()));
-            let responses = forward_receiver.serve(from, received(bodies));
+            let responses = forward_receiver.serve(
+                from,
+                received(bodies),
+                Box::new(|_| Box::pin(async { Ok(()) })),
+            );
             let (sender, receiver) = mpsc::unbounded_channel();
             tokio::spawn(network.deliver_responses(responses, sender, disconnect));
             Ok(received(receiver))
@@ -400,13 +406,19 @@ impl Simulation {
                 ForwardReceiver::new(mailbox.clone(), role.subscribe(), sessions.clone());
             forward_receivers.lock().push(receiver);
             let inline = seed % 2 == 1;
-            let actor = PartitionActor {
-                group,
+            let replica = ActorReplica {
                 proposer: Arc::new(FakeProposer { raft: raft.clone(), me, inline }),
                 applied_state: state_machines[me as usize].applied_state.clone(),
+                roles: role.subscribe(),
+                is_complete: true,
+            };
+            let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
+            let hint = Arc::new(LeaderHint::new(PartitionId(0), BrokerId(me), streams));
+            let actor = actor::PartitionActor {
+                group,
+                leader: LeaderTracker::new(watch::channel(Some(replica)).1, hint),
                 forward_sessions: sessions,
                 peers: Arc::new(peers),
-                roles: role.subscribe(),
                 mailbox: mailbox_receiver,
                 stop: stop.clone(),
                 state: actor::ActorState::default(),

@@ -108,6 +108,11 @@ impl TopicIndex {
         self.total.load(Ordering::Relaxed)
     }
 
+    /// Whether a topic does not begin with `$`.
+    pub fn has_client_topics(&self) -> bool {
+        self.state.read().stats.keys().any(|topic| !topic.starts_with(b"$"))
+    }
+
     /// Whether the maximum number of topics is reached.
     pub fn is_full(&self) -> bool {
         self.total() >= TOPICS_MAX || self.is_over_quota.load(Ordering::Relaxed)

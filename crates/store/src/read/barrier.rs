@@ -4,17 +4,21 @@
 //! A broker's replica may lag its leader by some milliseconds. This matters for a read that needs the end of a
 //! partition: the newest records, a count, or the last offset. Such a read first fetches the commit index from the
 //! leader, and waits until this replica has reached that point. A read of older records skips this, because old records
-//! never change. A broker that has the only replica skips it too.
+//! never change. A broker that has the only replica skips it too. A broker that has no replica lets another one do this,
+//! and learns the partition's end from it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{PartitionId, Pattern};
-use futures_util::future::{join_all, try_join, try_join_all};
+use futures_util::future::{join, join_all, try_join};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::partition::{Partition, Partitions};
+use super::queries::BarrierQuery;
+use crate::StoreError;
+use crate::partition::query::query_remote;
+use crate::partition::{Partition, PartitionProxy, Partitions};
 use crate::replication::{ProposeError, confirm_current};
 use crate::streams::StreamTable;
 
@@ -46,7 +50,7 @@ pub enum ReadScope<'a> {
 }
 
 impl ReadScope<'_> {
-    fn resolve(self, streams: &StreamTable) -> Vec<PartitionId> {
+    pub(crate) fn resolve(self, streams: &StreamTable) -> Vec<PartitionId> {
         match self {
             Self::All => streams.partitions().collect(),
             Self::Patterns(patterns) => streams.covering(patterns),
@@ -57,14 +61,24 @@ impl ReadScope<'_> {
     }
 }
 
-/// Like [`catch_up`], but cannot fail. If a leader does not confirm that the replica is up to date, the function waits
-/// the full [`READ_TIMEOUT`] and then returns anyway. The read that follows may then see stale data.
-pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) {
+/// Like [`catch_up`], but tolerates a leader that does not confirm that a local replica is up to date. The function then
+/// waits the full [`READ_TIMEOUT`], and the read that follows may see stale data.
+///
+/// # Errors
+/// `Unavailable` if a partition of which this broker has no replica cannot be reached.
+pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) -> Result<(), StoreError> {
     let timeout = sleep(READ_TIMEOUT);
     if let Err(error) = catch_up(partitions, scope, READ_TIMEOUT).await {
         tracing::debug!(%error, "a read may return stale data");
         timeout.await;
+        let streams = partitions.streams();
+        let mut remote = scope.resolve(&streams);
+        remote.retain(|id| streams.assignment(*id).is_some() && partitions.local(*id).is_none());
+        let proxies =
+            remote.into_iter().map(|id| partitions.find(id)).collect::<Result<Vec<_>, _>>()?;
+        Box::pin(confirm(&proxies, Instant::now())).await.into_iter().collect::<Result<(), _>>()?;
     }
+    Ok(())
 }
 
 /// Waits until this broker can read everything in `scope` that is committed on any broker. That includes the records of
@@ -102,25 +116,64 @@ async fn catch_up_with(
     let not_open =
         |_| ProposeError::Unknown("this broker is still creating a partition".to_owned());
     timeout_at(deadline, partitions.wait_until_open(ids)).await.map_err(not_open)?;
-    let mut selected = partitions.select(ids.iter().copied());
-    let quiescent: Vec<_> =
-        selected.iter().map(|it| it.group()).filter(|it| it.is_quiescent()).collect();
-    if quiescent.len() >= QUIESCENT_BATCH_MIN {
-        let confirmed = Box::pin(confirm_current(&quiescent, QUIESCENT_TIMEOUT)).await;
-        let current: BTreeSet<_> =
-            quiescent.iter().zip(confirmed).filter(|it| it.1).map(|it| it.0.id()).collect();
-        selected.retain(|partition| !current.contains(&partition.group().id()));
-    }
-    let wait = deadline.saturating_duration_since(Instant::now());
-    let barrier = async |partition: Arc<Partition>| match partition.group().barrier(wait).await {
-        Err(_) if partitions.streams().is_deleted(partition.id) => Ok(()),
-        result => result,
-    };
-    try_join_all(selected.into_iter().map(barrier)).await.map(drop)
+    let confirmed = confirm(&partitions.select(ids.iter().copied()), deadline).await;
+    confirmed
+        .into_iter()
+        .collect::<Result<(), _>>()
+        .map_err(|error| ProposeError::Unknown(error.to_string()))
 }
 
-/// Returns for each partition whether the local replica is known to have caught up with the leader.
-pub async fn caught_up(partitions: &[Arc<Partition>], wait: Duration) -> Vec<bool> {
-    let barriers = partitions.iter().map(|partition| partition.group().barrier(wait));
-    join_all(barriers).await.iter().map(Result::is_ok).collect()
+/// Brings partitions up to date. Returns a result for each; that of a deleted partition is a success.
+pub async fn confirm(
+    proxies: &[Arc<PartitionProxy>],
+    deadline: Instant,
+) -> Vec<Result<(), StoreError>> {
+    let replicas: Vec<_> = proxies.iter().map(|proxy| proxy.local()).collect();
+    let wait = || deadline.saturating_duration_since(Instant::now());
+    let local = confirm_replicas(replicas.iter().flatten().collect(), deadline);
+    let remote: Vec<_> =
+        proxies.iter().zip(&replicas).filter(|it| it.1.is_none()).map(|it| it.0.clone()).collect();
+    let (local, remote) = match remote.is_empty() {
+        true => (local.await, Vec::new()),
+        false => Box::pin(join(local, query_remote(&remote, &BarrierQuery, wait()))).await,
+    };
+    let (mut local, mut remote, mut results) = (local.into_iter(), remote.into_iter(), Vec::new());
+    for (proxy, replica) in proxies.iter().zip(&replicas) {
+        results.push(
+            match if replica.is_some() { local.next() } else { remote.next() }.unwrap_or(Ok(())) {
+                Err(_) if proxy.is_deleted() => Ok(()),
+                // The replica has moved away during the wait.
+                Err(_) if replica.is_some() && !proxy.is_local() => {
+                    proxy.query(&BarrierQuery).await
+                }
+                result => result,
+            },
+        );
+    }
+    results
+}
+
+/// Returns for each replica whether it has caught up with its leader.
+pub async fn confirm_replicas(
+    replicas: Vec<&Arc<Partition>>,
+    deadline: Instant,
+) -> Vec<Result<(), StoreError>> {
+    let quiescent: Vec<_> =
+        replicas.iter().map(|it| it.group()).filter(|it| it.is_quiescent()).collect();
+    let mut current = BTreeSet::new();
+    if quiescent.len() >= QUIESCENT_BATCH_MIN {
+        let confirmed = Box::pin(confirm_current(&quiescent, QUIESCENT_TIMEOUT)).await;
+        current.extend(quiescent.iter().zip(confirmed).filter(|it| it.1).map(|it| it.0.id()));
+    }
+    let (wait, current) = (deadline.saturating_duration_since(Instant::now()), &current);
+    let mut barriers = Vec::new();
+    for group in replicas.into_iter().map(|replica| replica.group()) {
+        barriers.push(async move {
+            if current.contains(&group.id()) {
+                return Ok(());
+            }
+            group.barrier(wait).await.map_err(|error| StoreError::Unavailable(error.to_string()))
+        });
+    }
+    join_all(barriers).await
 }

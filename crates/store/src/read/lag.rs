@@ -5,16 +5,20 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::reader;
 use crate::base::{BaseReadError, PartitionBase};
+use crate::blocking::{block_on, run_blocking};
 use crate::error::StoreError;
-use crate::partition::Partition;
+use crate::partition::lag_cache::{CachedCount, CountKey, LagCache, TopicSelection};
+use crate::partition::query::{PartitionQuery, query_remote};
+use crate::partition::{Partition, PartitionProxy};
 
 /// The maximum number of cached counts. They take about 10 MB.
 const CACHED_MAX: usize = 1 << 16;
@@ -24,35 +28,6 @@ const CACHE_TTL: Duration = Duration::from_mins(10);
 
 /// The number of bytes of a base file that are read at once.
 const READ_BYTES: usize = 256 << 10;
-
-/// The topics that match a pattern of `included` and none of `excluded`.
-#[derive(Debug, PartialEq, Eq, Hash)]
-pub struct TopicSelection {
-    pub included: Vec<Pattern>,
-    pub excluded: Vec<Pattern>,
-}
-
-impl TopicSelection {
-    pub fn matches(&self, topic: &str) -> bool {
-        let any = |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(topic));
-        any(&self.included) && !any(&self.excluded)
-    }
-}
-
-/// What is counted, and from which offset.
-type CountKey = (PartitionId, Arc<TopicSelection>, Offset);
-
-struct CachedCount {
-    end: Offset,
-    records: u64,
-    /// A count that begins in the base is valid only for that base, because compaction removes records.
-    base: Weak<PartitionBase>,
-    used_at: Instant,
-}
-
-/// The counts of earlier requests.
-#[derive(Default)]
-pub struct LagCache(HashMap<CountKey, CachedCount>);
 
 /// Counts for one request. It blocks while it reads. Consumers with the same topics share its work.
 pub struct LagCounter<'a> {
@@ -83,6 +58,26 @@ impl<'a> LagCounter<'a> {
     /// # Errors
     /// `Busy` after the deadline. Any other error if records cannot be read.
     pub fn count(
+        &mut self,
+        proxy: &Arc<PartitionProxy>,
+        selection: &Arc<TopicSelection>,
+        from: Offset,
+        has_all: bool,
+    ) -> Result<u64, StoreError> {
+        if let Some(local) = proxy.local() {
+            return self.count_local(&local, selection, from, has_all);
+        }
+        // A consumer that has caught up with the last heartbeat needs no request, unless the partition has no leader.
+        if from >= proxy.end() && proxy.state().leader.is_some() {
+            return Ok(0);
+        }
+        self.check_deadline()?;
+        let wait = self.deadline.saturating_duration_since(Instant::now());
+        let query = CountQuery { selection: selection.clone(), from: from.0, has_all, wait };
+        block_on(query_remote(std::slice::from_ref(proxy), &query, Duration::ZERO)).swap_remove(0)
+    }
+
+    fn count_local(
         &mut self,
         partition: &Partition,
         selection: &Arc<TopicSelection>,
@@ -162,6 +157,37 @@ impl<'a> LagCounter<'a> {
     }
 }
 
+/// See [`LagCounter::count`].
+#[derive(Serialize, Deserialize)]
+pub struct CountQuery {
+    selection: Arc<TopicSelection>,
+    from: u64,
+    has_all: bool,
+    wait: Duration,
+}
+
+impl PartitionQuery for CountQuery {
+    const NAME: &'static str = "count";
+    type Output = u64;
+
+    fn timeout(&self) -> Duration {
+        self.wait + super::barrier::SHORT_READ_TIMEOUT
+    }
+
+    async fn run(&self, replica: &Arc<Partition>) -> Result<u64, StoreError> {
+        let deadline = Instant::now() + self.wait;
+        let mut cache = replica.lag_cache.lock().await;
+        run_blocking(|| {
+            LagCounter::new(&mut cache, deadline).count_local(
+                replica,
+                &self.selection,
+                Offset(self.from),
+                self.has_all,
+            )
+        })
+    }
+}
+
 fn count_in_base(
     base: &PartitionBase,
     range: &Range<Offset>,
@@ -201,7 +227,7 @@ mod tests {
 
     #[test]
     fn only_the_records_that_compaction_has_left_are_counted() {
-        let dir = BaseDir { disk: Arc::new(MemoryDisk::new()), path: "/p".into() };
+        let dir = BaseDir::local(Arc::new(MemoryDisk::new()), "/p".into());
         dir.disk.create_dir_all(&dir.path).expect("created");
         let topic = |offset: u64| if offset.is_multiple_of(2) { "a" } else { "b" };
         let write = |offsets: Range<u64>| {

@@ -3,16 +3,15 @@
 //! Records without a key may spread a topic over several partitions. The topic's newest record is the one that was
 //! received last. The times of the records show which one that is; offsets of different partitions cannot be compared.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
 use aklight_common::{Offset, PartitionId, Pattern};
-use foldhash::fast::RandomState;
 
-use super::ingest_time::IngestTimes;
-use super::reader::{self, RecordSink};
+use super::queries::{TopicEntry, TopicsQuery};
 use crate::error::StoreError;
-use crate::partition::topics::TopicStats;
-use crate::partition::{Partition, Partitions};
+use crate::partition::Partitions;
+
+use crate::partition::query::query_all;
 
 /// Where the newest record of a topic is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,12 +32,9 @@ pub struct LatestRecords(BTreeMap<String, LatestRecord>);
 
 impl LatestRecords {
     /// Adds topics of a partition. If a topic was already added from another partition, the newer record is kept.
-    pub fn add(&mut self, partition: &Partition, topics: Vec<(String, TopicStats)>) {
-        let times = IngestTimes::new(partition);
-        for (topic, stats) in topics {
-            let offset = Offset(stats.last);
-            let time_us = times.ingest_time_us(offset, stats.last_time_us);
-            let candidate = LatestRecord { topic, partition: partition.id, offset, time_us };
+    fn add(&mut self, partition: PartitionId, topics: impl Iterator<Item = TopicEntry>) {
+        for TopicEntry { topic, last, time_us, .. } in topics {
+            let candidate = LatestRecord { topic, partition, offset: Offset(last), time_us };
             match self.0.get_mut(&candidate.topic) {
                 Some(current) if current.time_us >= candidate.time_us => {}
                 Some(current) => *current = candidate,
@@ -59,59 +55,26 @@ impl IntoIterator for LatestRecords {
     }
 }
 
-/// Returns the topics that match one of the patterns, ordered by name, each with the position of its newest record.
-pub fn find_latest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<LatestRecord> {
-    let mut latest = LatestRecords::default();
-    for partition in &partitions.covering(patterns) {
-        for pattern in patterns {
-            partition.topics.search(pattern).for_each(|topics| latest.add(partition, topics));
-        }
-    }
-    latest.into_iter().collect()
-}
-
-/// Passes the records in `latest_records` to `sink` in the order of the log, and returns how many were passed. Each
-/// batch is read only once, however many of the records it holds. Records that were deleted or corrupt in the meantime
-/// are skipped.
+/// Returns the topics that match one of the patterns, each with the position of its newest record.
 ///
 /// # Errors
-/// When a disk read fails, or the stored records do not decode.
-pub fn read_latest(
+/// When a partition cannot be reached.
+pub async fn find_latest(
     partitions: &Partitions,
-    latest_records: &[LatestRecord],
-    sink: RecordSink<'_>,
-) -> Result<u64, StoreError> {
-    let mut positions: Vec<_> =
-        latest_records.iter().map(|latest| (latest.partition, latest.offset)).collect();
-    positions.sort_unstable();
-    let names: HashSet<_, RandomState> =
-        latest_records.iter().map(|latest| latest.topic.as_bytes()).collect();
-    let mut positions = positions.into_iter().peekable();
-    let mut count = 0;
-    while let Some((id, first)) = positions.next() {
-        let Some(partition) = partitions.get(id) else { continue };
-        let batches = match reader::read_one(&partition, first) {
-            Err(StoreError::Gap(_)) => continue,
-            read => read?,
-        };
-        let mut target = first;
-        let Some(batch) = batches.first().filter(|it| it.header.base_offset <= first) else {
-            continue;
-        };
-        for record in reader::filtered_records(batch, first, |name| names.contains(name)) {
-            let (offset, record) = record?;
-            if offset != target {
-                continue;
-            }
-            sink(id, offset, &record);
-            count += 1;
-            let batch_end = batch.header.end_offset();
-            let Some((_, next)) = positions.next_if(|next| next.0 == id && next.1 < batch_end)
-            else {
-                break;
-            };
-            target = next;
+    patterns: Vec<Pattern>,
+) -> Result<LatestRecords, StoreError> {
+    /// The number of topics that are added before other tasks may run.
+    const STEP: usize = 4096;
+    let mut latest = LatestRecords::default();
+    for (partition, topics) in
+        query_all(partitions.covering(&patterns), &TopicsQuery::new(patterns)).await?
+    {
+        let mut topics = topics.into_iter();
+        while topics.len() > STEP {
+            latest.add(partition.id, topics.by_ref().take(STEP));
+            tokio::task::yield_now().await;
         }
+        latest.add(partition.id, topics);
     }
-    Ok(count)
+    Ok(latest)
 }

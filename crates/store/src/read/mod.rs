@@ -3,15 +3,20 @@
 //! `ingest_time` determines when a record was received. [`pattern_watch`] lets thousands of subscribers skip new
 //! records that do not match. [`lag`] counts the records that a consumer has not read.
 //!
+//! A broker without a replica sends [`queries`] to another one, and [`remote`] hides that from readers.
+//!
 //! All of them read the same log, up to the high watermark and never beyond, and pass the records to their caller. A
 //! reader keeps only its position in the log, so a slow reader costs the broker no memory.
 
+pub mod backup;
 pub mod barrier;
 mod ingest_time;
 pub mod lag;
 pub mod latest;
 pub mod pattern_watch;
+pub mod queries;
 pub mod reader;
+pub mod remote;
 pub mod scan;
 pub mod subscription;
 pub mod time_range;

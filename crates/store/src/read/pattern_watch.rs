@@ -22,10 +22,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::reader;
+use super::remote::{prefetch, try_read};
 use super::subscription::{DeliverFn, MATCH_NODES_MAX, PushResult, SubscriptionSet};
 use crate::error::StoreError;
-use crate::partition::{Partition, Partitions, find_in};
+use crate::partition::{PartitionProxy, Partitions, find_in};
 use crate::streams::StreamTable;
 
 /// The maximum number of offset ranges that a pattern keeps for a partition. At the limit, the two oldest are merged,
@@ -35,7 +35,7 @@ const RANGES_MAX: usize = 8;
 /// The patterns that are watched on this broker.
 pub struct WatchRegistry {
     partitions: Arc<Partitions>,
-    /// `Partition::scanned` changes only while this is locked.
+    /// `PartitionProxy::scanned` changes only while this is locked.
     patterns: Mutex<WatchedPatterns>,
 }
 
@@ -43,9 +43,19 @@ pub struct WatchRegistry {
 struct WatchedPatterns {
     tree: PatternTree<WatchedPattern>,
     scanner: Option<AbortOnDropHandle<()>>,
+    /// The number of times that a pattern was added or removed.
+    generation: u64,
+}
+
+/// Whether a pattern overlaps each stream, for one generation of the patterns.
+#[derive(Default)]
+struct WatchedStreams {
+    generation: u64,
+    by_id: BTreeMap<u64, bool>,
 }
 
 struct WatchedPattern {
+    pattern: Pattern,
     watches: Cell<usize>,
     ranges: watch::Sender<BTreeMap<PartitionId, MatchRanges>>,
 }
@@ -93,7 +103,7 @@ impl WatchRegistry {
     pub fn watch(self: &Arc<Self>, pattern: Pattern) -> PatternWatch {
         let mut patterns = self.patterns.lock();
         if patterns.scanner.is_none() {
-            let (open, streams) = (self.partitions.all(), self.partitions.streams());
+            let (open, streams) = (self.partitions.proxies(), self.partitions.streams());
             for partition in open.iter().filter(|it| has_scanned_fences(&open, &streams, it.id)) {
                 partition.scanned.store(partition.end().0, Ordering::Release);
             }
@@ -104,26 +114,43 @@ impl WatchRegistry {
             entry.ranges.subscribe()
         } else {
             // All records scanned so far count as possible matches, because they were not checked for this pattern.
-            let past = |it: &Arc<Partition>| {
+            let past = |it: &Arc<PartitionProxy>| {
                 (it.id, MatchRanges(VecDeque::from([Offset(0)..scanned(it)])))
             };
             let covering = self.partitions.covering(std::slice::from_ref(&pattern));
             let (ranges, receiver) = watch::channel(covering.iter().map(past).collect());
-            patterns.tree.insert(&pattern, WatchedPattern { watches: Cell::new(1), ranges });
+            patterns.tree.insert(
+                &pattern,
+                WatchedPattern { pattern: pattern.clone(), watches: Cell::new(1), ranges },
+            );
+            patterns.generation += 1;
+            if covering.iter().any(|it| !it.is_local()) {
+                // The scanner begins to poll the other brokers.
+                self.partitions.notify_readers();
+            }
             receiver
         };
         PatternWatch { watches: self.clone(), pattern, ranges }
     }
 
     async fn scan(self: Arc<Self>) {
-        let mut commits = self.partitions.commits.subscribe();
+        let (mut commits, mut watched) =
+            (self.partitions.commits.subscribe(), WatchedStreams::default());
         loop {
             commits.mark_unchanged();
             let mut has_more = false;
-            let (open, streams) = (self.partitions.all(), self.partitions.streams());
-            for partition in open.iter().filter(|it| scanned(it) < it.end()) {
-                has_more |=
-                    has_scanned_fences(&open, &streams, partition.id) && self.scan_next(partition);
+            let (open, streams) = (self.partitions.proxies(), self.partitions.streams());
+            for partition in open.iter() {
+                if !partition.is_local() && !self.is_watched(&streams, partition, &mut watched) {
+                    continue;
+                }
+                if scanned(partition) < partition.end() {
+                    has_more |= has_scanned_fences(&open, &streams, partition.id)
+                        && self.scan_next(partition);
+                }
+                if !partition.is_local() && scanned(partition) >= partition.end() {
+                    prefetch(partition, partition.end());
+                }
             }
             // A deleted partition frees its disk space only when the last reference is dropped.
             drop(open);
@@ -135,10 +162,35 @@ impl WatchRegistry {
         }
     }
 
+    /// Whether a pattern overlaps the stream of a partition. If none does, its records are skipped, so that they need not
+    /// be fetched from another broker.
+    fn is_watched(
+        &self,
+        streams: &StreamTable,
+        partition: &PartitionProxy,
+        cache: &mut WatchedStreams,
+    ) -> bool {
+        let Some(stream) = streams.for_partition(partition.id) else { return false };
+        let patterns = &mut *self.patterns.lock();
+        if cache.generation != patterns.generation {
+            *cache = WatchedStreams { generation: patterns.generation, by_id: BTreeMap::new() };
+        }
+        let is_watched = *cache.by_id.entry(stream.id).or_insert_with(|| {
+            let mut any = false;
+            patterns.tree.for_each_mut(&mut |it| any = any || stream.overlaps(&it.pattern));
+            any
+        });
+        if !is_watched && has_scanned_fences(&self.partitions.proxies(), streams, partition.id) {
+            partition.scanned.fetch_max(partition.end().0, Ordering::AcqRel);
+        }
+        is_watched
+    }
+
     /// Scans the next batches of a partition. Returns whether there are more.
-    fn scan_next(&self, partition: &Partition) -> bool {
+    fn scan_next(&self, partition: &Arc<PartitionProxy>) -> bool {
         let (id, end) = (partition.id, partition.end());
-        let batches = reader::read(partition, scanned(partition), end).unwrap_or_default();
+        let Some(read) = try_read(partition, scanned(partition), end) else { return false };
+        let (batches, _) = read.unwrap_or_default();
         let (tree, mut nodes_visited) = (&mut self.patterns.lock().tree, 0);
         // The position is read again under the lock, because a scanner that is being stopped can still change it.
         let mut from = scanned(partition);
@@ -164,14 +216,14 @@ impl WatchRegistry {
 }
 
 /// Returns the offset up to which a partition's records were matched against the patterns.
-fn scanned(partition: &Partition) -> Offset {
+fn scanned(partition: &PartitionProxy) -> Offset {
     Offset(partition.scanned.load(Ordering::Acquire))
 }
 
 /// Whether the scanner has passed the fences of a partition. A subscriber that it woke earlier could not read the
 /// partition yet, and would not be woken again.
 fn has_scanned_fences(
-    open: &[Arc<Partition>],
+    open: &[Arc<PartitionProxy>],
     streams: &StreamTable,
     partition: PartitionId,
 ) -> bool {
@@ -233,7 +285,7 @@ pub(crate) fn push(
 fn skip_to_match(
     watches: &[PatternWatch],
     subscriptions: &mut SubscriptionSet,
-    partition: &Partition,
+    partition: &PartitionProxy,
 ) -> Range<Offset> {
     // `scanned` must be read before the match ranges. The scanner adds a range before it advances `scanned`, so in this
     // order no match is missed.
@@ -261,6 +313,7 @@ impl Drop for PatternWatch {
         let Some(entry) = patterns.tree.get(&self.pattern) else { return };
         if entry.watches.replace(entry.watches.get() - 1) == 1 {
             patterns.tree.remove(&self.pattern);
+            patterns.generation += 1;
         }
         if patterns.tree.is_empty() {
             patterns.scanner = None;

@@ -133,6 +133,10 @@ fn read_base_or_log(
     }
     match partition.log.read_offsets(from.max(base.end()), to, bytes_max) {
         Ok(batches) => Ok(batches),
+        // The files of a closed replica may be deleted, which must not look like a loss of records.
+        Err(_) if partition.is_detached() => Err(StoreError::Unavailable(format!(
+            "partition {id} has moved or was deleted: try again"
+        ))),
         // The records were moved to the base during this call.
         Err(ReadError::Purged { .. }) if partition.base().end() > base.end() => {
             read_base_or_log(partition, from..to, bytes_max, start)
@@ -166,6 +170,9 @@ pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
             "records of partition {id} were corrupt on disk, and had no other replica: the next offset that can be read is {resume}"
         );
         return StoreError::Gap(LogGap { resume, text });
+    }
+    if error.is_remote {
+        return StoreError::Unavailable(format!("partition {id}: {error}"));
     }
     if !error.is_corruption() {
         return StoreError::Internal(format!("partition {id}: {error}"));

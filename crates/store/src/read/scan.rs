@@ -5,6 +5,7 @@
 //! not match, so its caller must check each record.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_auth::{Acl, Permission};
 use aklight_common::matcher::TopicMatcher;
@@ -13,10 +14,12 @@ use aklight_common::{Offset, Pattern};
 use aklight_log::{Batch, BatchChunk, ChunkTimestamps, TopicSearch};
 use memchr::memmem::Finder;
 
+use super::queries::{BatchesQuery, EncodedBatch};
 use super::reader::{self, ReadAheadSize};
+use super::remote::try_read;
 use crate::blocking::BlockingExecutor;
 use crate::error::StoreError;
-use crate::partition::Partition;
+use crate::partition::{Partition, PartitionProxy};
 
 /// A search for matching records is slow in a partition that has more than this many topics. Such searches run one at a
 /// time (see `BlockingExecutor`), so that they do not delay other clients.
@@ -28,6 +31,7 @@ const YIELD_AFTER_BYTES: usize = 256 << 10;
 
 /// Decides which topics a scan returns.
 pub struct TopicFilter {
+    pattern: Pattern,
     matcher: TopicMatcher,
     /// The permissions of the reader. If they cover the whole pattern, `Acl::UNLIMITED` is stored instead, so that
     /// topics need not be checked one by one.
@@ -48,7 +52,13 @@ impl TopicFilter {
         let predicate = Box::new(move |topic: &str| {
             index_matcher.matches(topic.as_bytes()) && allowed.can_read(topic.as_bytes())
         });
-        Self { matcher: TopicMatcher::new(pattern), acl, predicate, literal }
+        Self {
+            pattern: pattern.clone(),
+            matcher: TopicMatcher::new(pattern),
+            acl,
+            predicate,
+            literal,
+        }
     }
 
     /// Whether a topic matches.
@@ -110,10 +120,11 @@ impl ScanChunk {
 
 /// Reads a partition's records on some topics, one after another.
 pub struct TopicScan<'a> {
-    partition: Arc<Partition>,
+    proxy: Arc<PartitionProxy>,
+    /// The local replica with a search in its indexes, if there is one.
+    local: Option<(Arc<Partition>, TopicSearch<'a>)>,
     filter: &'a TopicFilter,
     executor: &'a BlockingExecutor,
-    search: TopicSearch<'a>,
     timestamps: ChunkTimestamps,
     read_ahead: ReadAheadSize,
     /// Where the last read began.
@@ -121,27 +132,33 @@ pub struct TopicScan<'a> {
     /// The offset at which the scan continues. All matching records before it were returned already.
     next: Offset,
     end: Offset,
+    /// The offset up to which `batches` are all that may match, if another broker has selected them.
+    scanned: Offset,
     batches: std::vec::IntoIter<Batch>,
     bytes_since_yield: usize,
 }
 
 impl<'a> TopicScan<'a> {
     pub(crate) fn new(
-        partition: Arc<Partition>,
+        proxy: Arc<PartitionProxy>,
         from: Offset,
         filter: &'a TopicFilter,
         executor: &'a BlockingExecutor,
     ) -> Self {
-        let search = partition.log.topic_search(&*filter.predicate);
+        let local = proxy.local().map(|partition| {
+            let search = partition.log.topic_search(&*filter.predicate);
+            match filter.literal_topic() {
+                Some(topic) => (partition, search.with_topic(topic)),
+                None => (partition, search),
+            }
+        });
         Self {
-            end: partition.end(),
-            partition,
+            end: local.as_ref().map_or_else(|| proxy.end(), |(partition, _)| partition.end()),
+            scanned: from,
+            proxy,
+            local,
             filter,
             executor,
-            search: match filter.literal_topic() {
-                Some(topic) => search.with_topic(topic),
-                None => search,
-            },
             timestamps: ChunkTimestamps::Relative,
             read_ahead: ReadAheadSize::default(),
             from,
@@ -177,6 +194,7 @@ impl<'a> TopicScan<'a> {
                 }
                 continue;
             }
+            self.next = self.next.max(self.scanned);
             if self.bytes_since_yield >= YIELD_AFTER_BYTES {
                 self.bytes_since_yield = 0;
                 tokio::task::yield_now().await;
@@ -194,7 +212,9 @@ impl<'a> TopicScan<'a> {
     /// batches or one part of a large batch. Whole batches go into `self.batches`. A part is returned if it may hold a
     /// matching record.
     async fn read(&mut self) -> Result<Option<BatchChunk>, StoreError> {
-        let Self { partition, search, next, end, .. } = self;
+        let Self { local: Some((partition, search)), next, end, .. } = self else {
+            return Box::pin(self.read_remote()).await.map(|()| None);
+        };
         let found = if reader::is_short_range(*next, *end) {
             *next
         } else if partition.topics.total() > SLOW_SEARCH_TOPICS {
@@ -220,5 +240,34 @@ impl<'a> TopicScan<'a> {
         }
         self.batches = batches.into_iter();
         Ok(None)
+    }
+
+    async fn read_remote(&mut self) -> Result<(), StoreError> {
+        // A reader that has waited for these records finds them in the cache.
+        let cached = self
+            .proxy
+            .context
+            .cache
+            .get(self.proxy.id, self.next)
+            .and_then(|_| try_read(&self.proxy, self.next, self.end));
+        let (batches, scanned) = match cached {
+            Some(cached) => cached?,
+            None => {
+                let pattern = Some(self.filter.pattern.clone());
+                let query = BatchesQuery {
+                    offsets: self.next.0..self.end.0,
+                    pattern,
+                    wait: Duration::ZERO,
+                };
+                let (batches, scanned) = self.proxy.query(&query).await?;
+                if scanned == self.next.0 {
+                    // The replica has caught up, so the records that this broker has seen were lost in a power failure.
+                    self.end = self.next;
+                }
+                (batches.into_iter().map(EncodedBatch::into_batch).collect(), Offset(scanned))
+            }
+        };
+        (self.from, self.scanned, self.batches) = (self.next, scanned, batches.into_iter());
+        Ok(())
     }
 }

@@ -18,6 +18,7 @@
 
 use std::cell::Cell;
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 
 use aklight_auth::Acl;
 use aklight_common::tree::PatternTree;
@@ -25,8 +26,9 @@ use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_log::Batch;
 
 use super::reader::{self, RecordSink};
+use super::remote::{prefetch, try_read};
 use crate::error::{LogGap, StoreError};
-use crate::partition::{Partition, Partitions, find_in};
+use crate::partition::{PartitionProxy, Partitions, find_in};
 use crate::streams::StreamTable;
 
 /// The maximum number of patterns that one connection can subscribe to. Each pattern needs memory: a few
@@ -257,7 +259,7 @@ impl SubscriptionSet {
     /// subscriptions yet.
     #[must_use]
     pub fn lag(&self, partitions: &Partitions) -> u64 {
-        let open = partitions.all();
+        let open = partitions.proxies();
         let lag =
             |(id, cursor): (_, Offset)| Some(find_in(&open, id)?.end().0.saturating_sub(cursor.0));
         self.cursor.iter().filter_map(lag).sum()
@@ -299,9 +301,9 @@ impl SubscriptionSet {
         &mut self,
         partitions: &Partitions,
         deliver: DeliverFn<'_>,
-        next_range: impl Fn(&mut Self, &Partition) -> Range<Offset>,
+        next_range: impl Fn(&mut Self, &PartitionProxy) -> Range<Offset>,
     ) -> Result<PushResult, StoreError> {
-        let (open, streams) = (partitions.all(), partitions.streams());
+        let (open, streams) = (partitions.proxies(), partitions.streams());
         self.follow_streams(&streams);
         // If this push continues an earlier one, the partitions that it leaves out may have new records.
         let mut pushed = PushResult { has_more: self.next_index > 0, ..PushResult::default() };
@@ -313,6 +315,7 @@ impl SubscriptionSet {
             let Some(partition) = find_in(&open, id) else { continue };
             let range = next_range(self, partition);
             if range.is_empty() || !self.has_passed_fences(&streams, id) {
+                self.poll_if_remote(&streams, partition);
                 continue;
             }
             // A partition that the subscriber may not read is skipped, so its gaps are not reported either.
@@ -320,10 +323,13 @@ impl SubscriptionSet {
                 pushed.reads += 1;
                 let pending = self.pending_records(id, range.start, range.end, &nodes_visited);
                 let gaps = pushed.gaps.len();
-                let reached = pending.deliver_batches(partition, deliver, &mut pushed)?;
+                let Some(reached) = pending.deliver_batches(partition, deliver, &mut pushed)?
+                else {
+                    continue;
+                };
                 if pushed.gaps.len() > gaps
-                    && reached <= partition.start()
-                    && !self.may_have_lost(partition, range.start)
+                    && reached <= partition.start_offset()
+                    && !self.may_have_lost(&streams, partition, range.start)
                 {
                     pushed.gaps.truncate(gaps);
                 }
@@ -333,6 +339,7 @@ impl SubscriptionSet {
             };
             self.advance_to(id, reached);
             pushed.has_more |= !next_range(self, partition).is_empty();
+            self.poll_if_remote(&streams, partition);
         }
         if self.next_index < self.cursor.len() {
             pushed.has_more = true;
@@ -343,12 +350,29 @@ impl SubscriptionSet {
         Ok(pushed)
     }
 
+    /// Waits in the background for the next records of a partition on another broker, if all others were read.
+    #[inline]
+    fn poll_if_remote(&self, streams: &StreamTable, partition: &Arc<PartitionProxy>) {
+        if !partition.is_local()
+            && self.next(partition.id) >= partition.end()
+            && self.may_read(streams, partition.id)
+        {
+            prefetch(partition, partition.end());
+        }
+    }
+
     /// Whether retention may have deleted a record at or after `from` that a subscription has missed.
     #[cold]
-    fn may_have_lost(&mut self, partition: &Partition, from: Offset) -> bool {
-        let mut has_lost = false;
-        self.patterns.for_each_mut(&mut |it| {
-            has_lost = has_lost || partition.may_have_lost(&it.pattern, from)
+    fn may_have_lost(
+        &mut self,
+        streams: &StreamTable,
+        partition: &PartitionProxy,
+        from: Offset,
+    ) -> bool {
+        let (mut has_lost, local) = (false, partition.local());
+        self.patterns.for_each_mut(&mut |SubscriptionPosition { pattern, .. }| {
+            let in_topics = || local.as_ref().is_none_or(|it| it.topics.has_lost(pattern, from));
+            has_lost = has_lost || streams.may_have_lost(partition.id, pattern, in_topics);
         });
         has_lost
     }
@@ -394,14 +418,17 @@ pub type DeliverFn<'a> =
     &'a mut dyn FnMut(&PendingRecords<'_>, &Batch) -> Result<(u64, Offset), StoreError>;
 
 impl PendingRecords<'_> {
+    /// Returns the offset that was reached, or `None` if the records have not arrived from another broker yet.
     fn deliver_batches(
         mut self,
-        partition: &Partition,
+        proxy: &Arc<PartitionProxy>,
         deliver: DeliverFn<'_>,
         pushed: &mut PushResult,
-    ) -> Result<Offset, StoreError> {
+    ) -> Result<Option<Offset>, StoreError> {
         let end = self.end;
-        if !reader::is_short_range(self.from, end) {
+        if !reader::is_short_range(self.from, end)
+            && let Some(partition) = proxy.local()
+        {
             // The search for the next matching record locks the log's index, so it must be short. If it takes too long,
             // `predicate` accepts any topic, which ends the search. Non-matching records are filtered out later.
             let predicate = |topic: &str| self.is_over_budget() || self.is_subscribed(topic);
@@ -410,15 +437,16 @@ impl PendingRecords<'_> {
                 self.from = found;
             }
         }
-        let batches = match reader::read(partition, self.from, end) {
-            Err(StoreError::Gap(gap)) => {
+        let (batches, covered) = match try_read(proxy, self.from, end) {
+            None => return Ok(None),
+            Some(Err(StoreError::Gap(gap))) => {
                 let resume = gap.resume.max(self.from.next()).min(end);
                 pushed.gaps.push(gap);
-                return Ok(resume);
+                return Ok(Some(resume));
             }
-            read => read?,
+            Some(read) => read?,
         };
-        let mut reached = if batches.is_empty() { end } else { self.from };
+        let mut reached = if batches.is_empty() { covered } else { self.from };
         for batch in &batches {
             let (sent, upto) = deliver(&self, batch)?;
             pushed.records += sent;
@@ -427,7 +455,7 @@ impl PendingRecords<'_> {
                 break;
             }
         }
-        Ok(reached)
+        Ok(Some(reached))
     }
 
     /// Calls `sink` with each record of `batch` that the subscriptions must receive. Returns the number of these

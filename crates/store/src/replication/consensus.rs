@@ -35,9 +35,10 @@ pub(super) async fn start_raft(
     store: LogStore,
     state: &StateMachineAdapter,
     terms: &Arc<TermValidator>,
+    is_electable: bool,
 ) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
     let network = RaftClientFactory { peers: peers.clone(), group: id, terms: terms.clone() };
-    let config = Arc::new(raft_config(id)?);
+    let config = Arc::new(Config { enable_elect: is_electable, ..raft_config(id)? });
     Raft::new(peers.me().0, config, network, store, state.clone()).await.map_err(io::Error::other)
 }
 

@@ -6,8 +6,8 @@
 //! command to the leader, and [`RaftGroup::barrier`] fetches the commit index from the leader.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex, Term};
@@ -57,6 +57,12 @@ pub struct GroupConfig {
     pub peers: Arc<Peers>,
     /// The initial membership. Used only if the group is new.
     pub bootstrap: BootstrapMode,
+    /// Whether no other broker is known to have a replica.
+    pub is_only_replica: bool,
+    /// See [`RaftGroup::floor`].
+    pub floor: Option<(u64, u64)>,
+    /// Whether the replica is the result of a reassignment, and so receives the existing entries at a limited rate.
+    pub is_throttled: bool,
 }
 
 /// How a new Raft group begins. A group that already has stored state ignores this setting.
@@ -102,6 +108,23 @@ pub struct RaftGroup {
     pub(super) files: Arc<SnapshotFileState>,
     pub(super) quiescence: Arc<parking_lot::Mutex<QuiescenceState>>,
     roles: Arc<watch::Sender<Role>>,
+    is_only_replica: bool,
+    /// The term and the index of a committed entry, after which this broker has deleted no replica of the group.
+    ///
+    /// Raft assumes that a member never forgets. A new replica on a broker that has had one before could form a majority
+    /// with another lagging replica, in a membership that has long been replaced. So a replica neither votes for a log that
+    /// ends before the floor, nor campaigns with one, nor follows a leader of an earlier term.
+    pub(super) floor: Option<(u64, u64)>,
+    /// If the replica is throttled: the leader's commit index in its first message. Later entries are not throttled, so
+    /// that the replica catches up however fast the partition is written.
+    pub(super) throttled_until: Option<Arc<OnceLock<u64>>>,
+}
+
+fn is_below(log: &Log, floor: Option<(u64, u64)>) -> bool {
+    floor.is_some() && {
+        let bounds = log.bounds();
+        bounds.last.max(bounds.purged).map(|(term, index)| (term.0, index.0)) < floor
+    }
 }
 
 impl RaftGroup {
@@ -120,12 +143,21 @@ impl RaftGroup {
 
     /// Starts the group from the entries that its log holds.
     async fn recover(config: GroupConfig) -> Result<Self, GroupError> {
-        let GroupConfig { id, log, state_machine, peers, bootstrap } = config;
+        let GroupConfig {
+            id,
+            log,
+            state_machine,
+            peers,
+            bootstrap,
+            is_only_replica,
+            floor,
+            is_throttled,
+        } = config;
         let failed = |what, cause| GroupError { id, what, cause };
         let state = StateMachineAdapter::open(state_machine, log.clone())
             .map_err(|e| failed("cannot be opened", e))?;
         let terms = Arc::new(TermValidator::default());
-        let mut store = LogStore::new(log.clone(), state.clone(), terms.clone(), peers.clone());
+        let mut store = LogStore::new(log.clone(), state.clone(), terms.clone(), is_only_replica);
         store.finish_install().await.map_err(|e| failed("cannot be recovered", e))?;
         let is_initial_leader = match bootstrap {
             BootstrapMode::Members(members) => {
@@ -135,9 +167,9 @@ impl RaftGroup {
             }
             BootstrapMode::Join => false,
         };
-        // The Raft group runs without openraft only if this broker knows no other brokers. If it knows any, it must not
+        // The Raft group runs without openraft only if this broker knows no other replica. If it knows any, it must not
         // lead by itself: its data directory may be an old copy, and another broker may be the leader by now.
-        let single = if peers.others().is_empty() {
+        let single = if is_only_replica {
             let single = SingleReplica::start(peers.me(), &log, &state, &mut store).await;
             single.map_err(|e| failed("cannot be recovered", e))?
         } else {
@@ -147,7 +179,8 @@ impl RaftGroup {
         let consensus = match single {
             Some(single) => Consensus::Single(single),
             None => {
-                let raft = start_raft(id, &peers, store, &state, &terms).await;
+                let raft =
+                    start_raft(id, &peers, store, &state, &terms, !is_below(&log, floor)).await;
                 Consensus::Raft(raft.map_err(|e| failed("cannot be recovered", e))?)
             }
         };
@@ -166,6 +199,9 @@ impl RaftGroup {
             files: Arc::default(),
             quiescence: Arc::new(QuiescenceState::Active(None, Instant::now()).into()),
             roles,
+            is_only_replica,
+            floor,
+            throttled_until: is_throttled.then(Arc::default),
         };
         group.follow_roles();
         if is_single {
@@ -223,7 +259,8 @@ impl RaftGroup {
         // Closing fails if the log has failed. `follow_roles` then makes this broker the leader again, so that the log
         // can still be read. Writing to the log requires a restart.
         closed.inspect_err(|_| self.follow_roles())?;
-        let raft = start_raft(self.id, &self.peers, self.log_store(), &self.state, &self.terms);
+        let raft =
+            start_raft(self.id, &self.peers, self.log_store(), &self.state, &self.terms, true);
         let raft = match raft.await {
             Ok(raft) => raft,
             Err(error) => {
@@ -250,7 +287,12 @@ impl RaftGroup {
     }
 
     fn log_store(&self) -> LogStore {
-        LogStore::new(self.log.clone(), self.state.clone(), self.terms.clone(), self.peers.clone())
+        LogStore::new(
+            self.log.clone(),
+            self.state.clone(),
+            self.terms.clone(),
+            self.is_only_replica,
+        )
     }
 
     /// Starts an election immediately if this broker is the only voter or is chosen to be the group's first leader
@@ -259,7 +301,7 @@ impl RaftGroup {
         let Some(raft) = self.raft() else { return Ok(()) };
         // `is_initialized` must be called before `voters`. Until openraft has completed that call, `voters` may not
         // reflect the membership stored in the log.
-        if !raft.is_initialized().await.map_err(io::Error::other)? {
+        if !raft.is_initialized().await.map_err(io::Error::other)? || self.is_below_floor() {
             Ok(())
         } else if self.voters() == [self.peers.me()] {
             self.elect_sole_voter(&raft, is_initial_leader).await
@@ -273,8 +315,13 @@ impl RaftGroup {
     /// Sets whether this broker may be elected. It votes in any case.
     pub fn set_electable(&self, electable: bool) {
         if let Some(raft) = self.raft() {
-            raft.runtime_config().elect(electable);
+            raft.runtime_config().elect(electable && !self.is_below_floor());
         }
+    }
+
+    /// Whether the log ends before [`Self::floor`].
+    pub(super) fn is_below_floor(&self) -> bool {
+        is_below(&self.log, self.floor)
     }
 
     /// Makes this broker the leader at once. As the only voter it need not wait for a message from another leader.
@@ -339,6 +386,10 @@ impl RaftGroup {
 
     pub fn role(&self) -> Role {
         *self.roles.borrow()
+    }
+
+    pub fn is_leader(&self) -> bool {
+        matches!(self.role(), Role::Leader(_))
     }
 
     /// Returns a receiver that follows this broker's role in the group.

@@ -55,7 +55,7 @@ impl RaftGroup {
             }
             RpcKind::TransferLeader => {
                 let request = wire::decode_transfer(body).map_err(PeerError::refused)?;
-                self.terms.check(request.from_leader()).map_err(PeerError::refused)?;
+                self.check_leader(request.from_leader())?;
                 let response =
                     raft.handle_transfer_leader(request).await.map_err(PeerError::refused)?;
                 response.map_err(PeerError::refused)?;
@@ -70,8 +70,24 @@ impl RaftGroup {
         body: Bytes,
     ) -> Result<AppendEntriesRequest<RaftTypes>, PeerError> {
         let request = wire::decode_append(body).map_err(PeerError::refused)?;
-        self.terms.check(&request.vote).map_err(PeerError::refused)?;
-        Ok(request)
+        self.check_leader(&request.vote).map(|()| request)
+    }
+
+    fn check_leader(&self, vote: &Vote) -> Result<(), PeerError> {
+        if self.floor.is_some_and(|(term, _)| vote.leader_id.term < term) {
+            return Err(PeerError::refused("the partition was reassigned in a later term"));
+        }
+        self.terms.check(vote).map_err(PeerError::refused)
+    }
+
+    /// Waits until the rate limit of reassignments allows these entries.
+    async fn throttle(&self, request: &AppendEntriesRequest<RaftTypes>, bytes: u64) {
+        let committed = || request.leader_commit.map_or(0, |id| id.index);
+        if let Some((until, first)) = self.throttled_until.as_ref().zip(request.entries.first())
+            && first.log_id.index < *until.get_or_init(committed)
+        {
+            self.peers.throttle_transfer(bytes).await;
+        }
     }
 
     fn decode_vote_request(
@@ -80,6 +96,9 @@ impl RaftGroup {
         local: Vote,
     ) -> Result<VoteRequest<RaftTypes>, PeerError> {
         let request = wire::decode_vote_request(body, local).map_err(PeerError::refused)?;
+        if request.last_log_id.map(|id| (id.leader_id.term, id.index)) < self.floor {
+            return Err(PeerError::refused("the candidate lacks the last reassignment"));
+        }
         self.terms.check(&request.vote).map_err(PeerError::refused)?;
         Ok(request)
     }
@@ -122,9 +141,21 @@ impl RaftGroup {
             let request = group.decode_append_request(body);
             let warn =
                 |error: &_| tracing::warn!(%error, "a leader sent entries that are not valid");
-            ready(request.inspect_err(warn).ok())
+            ready(request.inspect_err(warn).ok().map(|request| (request, bytes)))
         });
-        let requests: BoxStream<'static, AppendEntriesRequest<RaftTypes>> = requests.boxed();
+        let requests: BoxStream<'static, AppendEntriesRequest<RaftTypes>> = match self
+            .throttled_until
+        {
+            None => requests.map(|(request, _)| request).boxed(),
+            Some(_) => {
+                stream::unfold((requests.boxed(), self.clone()), |(mut requests, group)| async {
+                    let (request, bytes) = requests.next().await?;
+                    group.throttle(&request, bytes).await;
+                    Some((request, (requests, group)))
+                })
+                .boxed()
+            }
+        };
         raft.stream_append(requests)
             .map(|response| match response {
                 Ok(response) => Ok(wire::encode_append_response(&response)),
@@ -144,8 +175,8 @@ impl RaftGroup {
                 let body = bodies.next().await?;
                 let received = match incoming.push(body) {
                     Ok(IncomingSnapshot::Complete(vote, snapshot)) => {
-                        if let Err(error) = group.terms.check(&vote) {
-                            return Some((Err(PeerError::refused(error)), None));
+                        if let Err(error) = group.check_leader(&vote) {
+                            return Some((Err(error), None));
                         }
                         return Some((group.install_snapshot(vote, snapshot).await, None));
                     }

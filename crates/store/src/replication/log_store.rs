@@ -17,7 +17,6 @@ use openraft::{BasicNode, OptionalSend};
 use tokio::sync::oneshot;
 
 use super::codec;
-use super::peers::Peers;
 use super::state_machine::StateMachineAdapter;
 use super::term_validator::TermValidator;
 use super::transport::Peer;
@@ -33,7 +32,8 @@ pub(super) struct LogStore {
     log: Log,
     state: StateMachineAdapter,
     terms: Arc<TermValidator>,
-    peers: Arc<Peers>,
+    /// See [`super::GroupConfig::is_only_replica`].
+    is_only_replica: bool,
 }
 
 impl LogStore {
@@ -41,15 +41,15 @@ impl LogStore {
         log: Log,
         state: StateMachineAdapter,
         terms: Arc<TermValidator>,
-        peers: Arc<Peers>,
+        is_only_replica: bool,
     ) -> Self {
-        Self { log, state, terms, peers }
+        Self { log, state, terms, is_only_replica }
     }
 
     /// Whether no other broker has a replica. Checking the membership is not enough, because a broker that starts
     /// without a checkpoint reads entries before it has applied any membership.
     fn is_single_replica(&self) -> bool {
-        self.state.has_no_known_peers() && self.peers.others().is_empty()
+        self.state.has_no_known_peers() && self.is_only_replica
     }
 
     /// Finishes a snapshot installation that a crash interrupted, by purging the log up to the snapshot. openraft does

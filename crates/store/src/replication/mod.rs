@@ -21,6 +21,7 @@
 //! Values from another broker are checked in two places: `wire` refuses those that are invalid by themselves, and
 //! `term_validator` refuses terms that cannot have been reached yet.
 
+mod backup;
 mod codec;
 mod consensus;
 mod error;
@@ -41,6 +42,7 @@ mod transport;
 mod types;
 mod wire;
 
+pub use backup::LogRestorer;
 pub use error::{GroupError, unsupported_format_error};
 pub use group::{BootstrapMode, GroupConfig, GroupHealth, RaftGroup};
 pub use inbound::committed_entries;

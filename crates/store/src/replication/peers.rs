@@ -6,25 +6,32 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use aklight_common::BrokerId;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
+use parking_lot::RwLock;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
 
 use super::transport::{
     Envelope, GroupId, Peer, PeerError, PeerTransport, ResponseStream, RpcKind, WIRE_VERSION,
 };
+
+/// How far transfers may be ahead of their rate.
+const THROTTLE_BURST: Duration = Duration::from_millis(10);
 
 /// Sends messages to other brokers. All senders share one instance.
 pub struct Peers {
     me: BrokerId,
     transport: Arc<dyn PeerTransport>,
     directory: RwLock<PeerDirectory>,
-    /// The time until which the permitted rate of file transfers is used up.
+    /// The rate at which this broker receives existing data for all its replicas together, in bytes per second.
+    transfer_rate: AtomicU64,
+    /// The time until which that rate is used up. Transfers wait for the lock in turn.
     transfers_until: Mutex<Instant>,
 }
 
@@ -40,16 +47,24 @@ impl Peers {
             me,
             transport,
             directory: RwLock::default(),
+            transfer_rate: u64::MAX.into(),
             transfers_until: Mutex::new(Instant::now()),
         }
     }
 
-    /// Reserves the next `duration` for the transfer of a file, and returns when it begins.
-    pub(super) fn reserve_transfer(&self, duration: Duration) -> Instant {
-        let mut until = self.transfers_until.lock();
-        let start = Instant::now().max(*until);
-        *until = start + duration;
-        start
+    pub fn set_transfer_rate(&self, bytes_per_second: u64) {
+        self.transfer_rate.store(bytes_per_second.max(1), Ordering::Relaxed);
+    }
+
+    /// Waits until `bytes` of existing data may be received. A cancelled call uses nothing of the rate.
+    pub(super) async fn throttle_transfer(&self, bytes: u64) {
+        let mut until = self.transfers_until.lock().await;
+        // A timer has a resolution of a millisecond, which would limit the rate of small messages.
+        if *until > Instant::now() + THROTTLE_BURST {
+            sleep_until(*until).await;
+        }
+        let seconds = bytes as f64 / self.transfer_rate.load(Ordering::Relaxed) as f64;
+        *until = Instant::now().max(*until) + Duration::from_secs_f64(seconds);
     }
 
     pub const fn me(&self) -> BrokerId {

@@ -112,7 +112,7 @@ impl RaftGroup {
             && let Some(raft) = self.raft()
         {
             raft.runtime_config().tick(sends_heartbeats);
-            raft.runtime_config().elect(campaigns);
+            self.set_electable(campaigns);
         }
         *state = new;
     }
@@ -173,6 +173,8 @@ impl RaftGroup {
         let applied = self.state.applied_position();
         let mut state = self.quiescence.lock();
         let new = match (self.role(), *state) {
+            // Leaving this state allows campaigns.
+            _ if self.is_below_floor() => Resuming(now + CAMPAIGN_DELAY),
             (Role::Follower(leader), _) if applied.is_some() && announced(leader) == applied => {
                 QuiescentFollower(leader)
             }

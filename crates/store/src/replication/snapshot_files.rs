@@ -16,7 +16,7 @@ use aklight_log::disk::{read_exact_at, remove_if_exists, write_all_at};
 use aklight_log::{Disk, Log};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::group::RaftGroup;
 use super::peers::Peers;
@@ -33,10 +33,6 @@ pub const PARTIAL_SUFFIX: &str = ".partial";
 pub const QUARANTINE_SUFFIX: &str = ".corrupt";
 
 const CHUNK_BYTES: u64 = 1 << 20;
-
-/// The rate at which a broker fetches the files of all its groups together. It leaves half of a gigabit link, and most
-/// of a disk's bandwidth, to clients and to the replication of new entries.
-const BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// How long to wait for a chunk. Before the first one, the sender verifies the whole file.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -115,6 +111,10 @@ impl RaftGroup {
         self.files.last_sent_at.lock().is_some_and(|at| at.elapsed() < TRANSFER_IDLE_TIMEOUT)
     }
 
+    pub fn mark_sending_files(&self) {
+        *self.files.last_sent_at.lock() = Some(Instant::now());
+    }
+
     /// Records that another broker needs a snapshot that covers the entry `upto`, to replace a corrupt file.
     pub fn request_snapshot(&self, upto: RaftIndex) {
         self.files.requested.fetch_max(upto.0.saturating_add(1), Ordering::Relaxed);
@@ -167,7 +167,7 @@ impl RaftGroup {
         if !self.state.files().contains(&file) {
             return Err(PeerError::refused(format!("it no longer has the file {}", file.name)));
         }
-        *self.files.last_sent_at.lock() = Some(Instant::now());
+        self.mark_sending_files();
         let group = self.clone();
         let read = spawn_blocking_io(move || {
             let (disk, dir) = (group.log.disk(), group.log.dir());
@@ -205,10 +205,7 @@ pub async fn fetch_snapshot_files(
         while position < file.bytes {
             let bytes = CHUNK_BYTES.min(file.bytes - position);
             log.check_space(bytes).map_err(io::Error::other)?;
-            sleep_until(
-                peers.reserve_transfer(Duration::from_secs(bytes) / BYTES_PER_SECOND as u32),
-            )
-            .await;
+            peers.throttle_transfer(bytes).await;
             let request = serde_json::to_vec(&FetchFileRequest { file: file.clone(), position })?;
             let chunk =
                 peers.call(from, group, RpcKind::FetchFile, request.into(), CHUNK_TIMEOUT).await;

@@ -35,7 +35,8 @@ use tokio::sync::watch;
 use super::codec;
 use super::snapshot_files::{BASE_FILE_SUFFIX, SnapshotFile};
 use super::types::{
-    AppliedEntry, Entry, LogId, RaftTypes, Snapshot, SnapshotMeta, StoredMembership, log_id,
+    AppliedEntry, Entry, LogId, Membership, RaftTypes, Snapshot, SnapshotMeta, StoredMembership,
+    log_id,
 };
 
 /// A checkpoint is written each time this many bytes of the log have been applied. After a crash, about this much has
@@ -306,6 +307,22 @@ impl StateMachineAdapter {
 
     /// Returns the snapshot that covers everything up to `upto`. If the state machine cannot provide its state as of
     /// `upto`, the snapshot covers all applied entries instead.
+    /// Returns the snapshot that precedes the log, if any entry is purged, and the last applied entry. The state in the
+    /// snapshot may reach as far as that entry.
+    pub(super) fn backup_snapshot(&self) -> io::Result<(Option<Bytes>, Option<RaftIndex>)> {
+        let (progress, bounds) = (self.progress.lock(), self.log.bounds());
+        let purged = bounds.purged.map(|(term, index)| AppliedPosition {
+            log_id: log_id(term.0, index.0),
+            end: bounds.start_offset,
+        });
+        let snapshot = purged.map(|upto| self.snapshot_at(&progress, upto)).transpose()?;
+        Ok((snapshot.map(|it| it.snapshot), progress.applied.map(|it| RaftIndex(it.index))))
+    }
+
+    pub(super) fn backup_checkpoint(&self) -> io::Result<Vec<u8>> {
+        self.encode(&self.progress.lock())
+    }
+
     fn snapshot_at(&self, progress: &ApplyProgress, upto: AppliedPosition) -> io::Result<Snapshot> {
         let (meta, bytes) = match (self.state_machine.snapshot(upto.end), progress.applied) {
             (Some(state), _) => {
@@ -547,6 +564,19 @@ fn decode_checkpoint(checkpoint: &[u8]) -> io::Result<(CheckpointHeader, &[u8])>
 /// Returns the part of a checkpoint that [`ReplicatedStateMachine::checkpoint`] wrote.
 pub(crate) fn state_of_checkpoint(checkpoint: &[u8]) -> io::Result<&[u8]> {
     Ok(decode_checkpoint(checkpoint)?.1)
+}
+
+/// Returns a checkpoint at the same entry with other members and another state.
+pub(super) fn rewrite_checkpoint(
+    checkpoint: &[u8],
+    membership: Membership,
+    state: &[u8],
+) -> io::Result<Vec<u8>> {
+    let (header, _) = decode_checkpoint(checkpoint)?;
+    let stored =
+        StoredMembership::new(header.applied.map(|(term, index)| log_id(term, index)), membership);
+    let membership = codec::encode_stored_membership(&stored)?;
+    encode_checkpoint(&CheckpointHeader { membership, earlier: Vec::new(), ..header }, state)
 }
 
 fn corrupt_checkpoint() -> io::Error {

@@ -64,8 +64,7 @@ impl StoreBuilder<RaftTypes, LogStore, StateMachineAdapter, tempfile::TempDir>
         let log = empty_log(dir.path());
         let state =
             StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
-        let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
-        Ok((dir, LogStore::new(log, state.clone(), Arc::default(), peers), state))
+        Ok((dir, LogStore::new(log, state.clone(), Arc::default(), true), state))
     }
 }
 
@@ -123,7 +122,12 @@ async fn an_unreachable_follower_is_retried_with_backoff() {
     let unreachable = Peer { id: BrokerId(2), address: "unreachable:7090".to_owned() };
     peers.set_address(unreachable.id, &unreachable.address);
     let id = GroupId::Partition(PartitionId(0));
-    let config = GroupConfig { id, peers, ..group_config(1, empty_log(dir.path()), single(1)) };
+    let config = GroupConfig {
+        id,
+        peers,
+        is_only_replica: false,
+        ..group_config(1, empty_log(dir.path()), single(1))
+    };
     let group = RaftGroup::start(config).await.expect("it leads as the only replica");
     group.add_learner(&unreachable).await.expect("the follower is added");
     tokio::time::pause();
@@ -147,7 +151,16 @@ fn single(me: u64) -> BootstrapMode {
 fn group_config(me: u64, log: Log, bootstrap: BootstrapMode) -> GroupConfig {
     let peers = Arc::new(Peers::new(BrokerId(me), Arc::new(NoPeers)));
     let state_machine = Arc::new(NoopStateMachine);
-    GroupConfig { id: GroupId::Metadata, log, state_machine, peers, bootstrap }
+    GroupConfig {
+        id: GroupId::Metadata,
+        log,
+        state_machine,
+        peers,
+        bootstrap,
+        is_only_replica: true,
+        floor: None,
+        is_throttled: false,
+    }
 }
 
 fn save_vote(log: &Log, vote: Vote) {
@@ -400,10 +413,9 @@ async fn a_corrupt_entry_is_skipped_only_by_a_broker_without_peers() {
     // There is no checkpoint, so the state machine does not know yet who has replicas.
     let log = open_log(&disk);
     let state = StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
-    let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
-    let mut store = LogStore::new(log, state, Arc::default(), peers.clone());
+    let mut store = LogStore::new(log.clone(), state.clone(), Arc::default(), true);
     assert_eq!(store.try_get_log_entries(0..3).await.expect("it is skipped").len(), 3);
-    peers.set_address(BrokerId(2), "broker2:7090");
+    let mut store = LogStore::new(log, state, Arc::default(), false);
     let refused = store.try_get_log_entries(0..3).await.expect_err("it must be repaired");
     assert!(refused.to_string().contains("corrupt"), "{refused}");
 }

@@ -79,6 +79,8 @@ pub enum RpcKind {
     LastIndexes = 22,
     /// Requests the list of a day's blocks, to replace a corrupt one.
     FetchBlocks = 23,
+    /// A read of partitions of which the sender has no replica.
+    Query = 24,
 }
 
 /// The connections to a broker. They are separate so that small, urgent messages never wait for large ones.
@@ -94,10 +96,12 @@ pub enum RpcLane {
     Forward,
     /// Long polls of queue workers. Such a request can stay open for minutes.
     LongPoll,
+    /// Reads for the clients of a broker that has no replica.
+    Read,
 }
 
 impl RpcKind {
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 24] = [
         Self::Append,
         Self::Vote,
         Self::PreVote,
@@ -121,6 +125,7 @@ impl RpcKind {
         Self::ActiveStatus,
         Self::LastIndexes,
         Self::FetchBlocks,
+        Self::Query,
     ];
 
     /// Returns the message kind that is encoded as `number`, or `None` if this release does not know it.
@@ -141,6 +146,7 @@ impl RpcKind {
             | Self::FetchBlocks => RpcLane::Bulk,
             Self::Produce | Self::Command | Self::Queue => RpcLane::Forward,
             Self::Receive => RpcLane::LongPoll,
+            Self::Query => RpcLane::Read,
             _ => RpcLane::Control,
         }
     }

@@ -15,11 +15,13 @@ use std::sync::Arc;
 use aklight_common::record::Record;
 use aklight_common::{Offset, RaftIndex};
 use aklight_log::{Batch, ReadError, TopicCounts};
+use bytes::Bytes;
 use foldhash::fast::RandomState;
 
 use super::required::{RequiredRecords, release_superseded};
 use crate::base::{BaseBounds, BaseFile, BaseFileWriter, PartitionBase};
 use crate::error::StoreError;
+use crate::partition::remote_log::RemoteSegment;
 use crate::partition::{Partition, Partitions};
 use crate::read::reader;
 use crate::replication::spawn_blocking_io;
@@ -40,7 +42,7 @@ const MERGE_RATIO: u64 = 4;
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 
 /// Which records of a partition are to be removed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct CleanupPlan {
     /// The new log start offset, if it is higher than the current one.
     pub(super) start: Offset,
@@ -52,6 +54,8 @@ pub(super) struct CleanupPlan {
     pub(super) purge: Option<RaftIndex>,
     /// Whether the directory may have files of an earlier base, which a snapshot or a repair has replaced.
     pub(super) removes_unused: bool,
+    /// The object that has the records of the last purged entries, and its footer.
+    pub(super) remote: Option<(RemoteSegment, Bytes)>,
 }
 
 /// Decides which records survive, and writes them to files. Its methods block on the disk.
@@ -97,13 +101,13 @@ pub(super) async fn clean(
         plan.purge = plan.purge.max(Some(interrupted.next()));
     }
     let purge = {
-        let partition = partition.clone();
+        let (partition, plan) = (partition.clone(), plan.clone());
         spawn_blocking_io(move || last_purged_entry(&partition, &plan)).await?
     };
     let end = purge.map_or(partition.base().end(), |(_, end)| end);
     // A broker of an older release would ignore the base of a snapshot.
     let supports_base = partitions.streams().version() > 0;
-    if supports_base && let Err(error) = release_superseded(partitions, partition, end).await {
+    if let Err(error) = release_superseded(partitions, partition, end).await {
         tracing::debug!(%error, "superseded retained records are kept for now");
     }
     let plan = CleanupPlan {
@@ -112,7 +116,7 @@ pub(super) async fn clean(
         ..plan
     };
     let cleaner = {
-        let (partitions, partition) = (partitions.clone(), partition.clone());
+        let (partitions, partition, plan) = (partitions.clone(), partition.clone(), plan.clone());
         Arc::new(spawn_blocking_io(move || Cleaner::new(&partitions, partition, plan, end)).await?)
     };
     if !supports_base && cleaner.required.next(Offset(0)).is_some_and(|offset| offset < end) {
@@ -126,10 +130,23 @@ pub(super) async fn clean(
 
     // Compaction and the purge both remove records, whose samples must be in blocks by then.
     crate::series::flush_before(partition, end).await?;
+    let mut remote_result = Ok(());
     for file in partition.base().files.clone() {
-        let stale = file.clone();
-        if cleaner.run(move |cleaner| cleaner.needs_rewrite(&stale)).await? {
-            cleaner.replace_files(vec![file]).await?;
+        let (stale, is_remote) = (file.clone(), file.stored.object.is_some());
+        let rewritten = match cleaner.run(move |cleaner| cleaner.needs_rewrite(&stale)).await {
+            Ok(true) => cleaner.replace_files(vec![file]).await,
+            checked => checked.map(drop),
+        };
+        match rewritten {
+            // An object that cannot be read must not keep the log from being purged. A compaction needs every file.
+            Err(error)
+                if is_remote
+                    && plan.compaction_end.is_none()
+                    && plan.tombstones_before.is_none() =>
+            {
+                remote_result = Err(error)
+            }
+            rewritten => rewritten?,
         }
     }
     while let Some(upto) = plan.purge.filter(|upto| Some(*upto) > purged()) {
@@ -138,13 +155,14 @@ pub(super) async fn clean(
     loop {
         let files = partition.base().files.clone();
         let is_mergeable = |[first, second]: &&[Arc<BaseFile>; 2]| {
+            let is_local = first.stored.object.is_none() && second.stored.object.is_none();
             let (first, second) = (first.stored.bytes, second.stored.bytes);
-            first + second <= cleaner.file_bytes_max && first <= MERGE_RATIO * second
+            is_local && first + second <= cleaner.file_bytes_max && first <= MERGE_RATIO * second
         };
         let Some(pair) = files.array_windows().find(is_mergeable) else { break };
         cleaner.replace_files(pair.to_vec()).await?;
     }
-    cleaner.finish().await
+    cleaner.finish().await.and(remote_result)
 }
 
 /// Returns the offset after the last record of an entry.
@@ -201,7 +219,7 @@ impl Cleaner {
         let file_bytes_max = partitions.stream_defaults().segment_bytes / 2;
         let mut cleaner =
             Self { partition, plan, required, newest: HashMap::default(), file_bytes_max };
-        if let Some(compaction_end) = plan.compaction_end {
+        if let Some(compaction_end) = cleaner.plan.compaction_end {
             cleaner.plan.compaction_end =
                 Some(cleaner.read_keys(compaction_end.min(end)).map_err(io::Error::other)?);
         }
@@ -309,7 +327,8 @@ impl Cleaner {
             (file.stored.first..file.stored.end, self.plan.start.0);
         if end <= start {
             let (records, required) = (file.records(), self.required.count(first..end));
-            let is_backlog = file.stored.bytes > SMALL_FILE_BYTES
+            let is_backlog = file.stored.object.map_or(file.stored.bytes, |it| it.bytes)
+                > SMALL_FILE_BYTES
                 && file
                     .topics()
                     .keys()
@@ -379,8 +398,14 @@ impl Cleaner {
     fn move_to_base(&self, mut upto: RaftIndex, mut end: Offset) -> io::Result<RaftIndex> {
         let log = &self.partition.log;
         let mut writer = BaseFileWriter::new(self.partition.base_dir().clone());
-        let mut next =
-            self.next_candidate(log.bounds().start_offset.max(self.partition.base().end()));
+        let first = log.bounds().start_offset.max(self.partition.base().end());
+        // If retention has already purged some of the entries of the object, the others are copied.
+        let remote = self
+            .plan
+            .remote
+            .as_ref()
+            .filter(|(it, _)| (it.file.first, it.file.end) == (first.0, end.0));
+        let mut next = if remote.is_some() { end } else { self.next_candidate(first) };
         while next < end {
             let batches = match log.read_offsets(next, end, READ_BYTES) {
                 // No replica has these records.
@@ -414,7 +439,13 @@ impl Cleaner {
         }
         let mut base = PartitionBase::clone(&self.partition.base());
         base.bounds.end = end.0;
-        self.commit(base, writer.finish()?, records, Some(upto));
+        let file = match remote {
+            Some((segment, footer)) => {
+                Some(BaseFile::create_remote(self.partition.base_dir(), segment.file, footer)?)
+            }
+            None => writer.finish()?,
+        };
+        self.commit(base, file, records, Some(upto));
         Ok(upto)
     }
 

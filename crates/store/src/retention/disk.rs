@@ -9,7 +9,7 @@
 //!
 //! When space is short, the stream that uses most loses its oldest records. The streams of one account count as one, so
 //! that more streams give an account no larger share. The streams `audit` and `state` are never shortened, and neither
-//! is a stream without limits. Such a stream refuses records instead, before other streams lose theirs. The blocks of the
+//! is a stream without limits or with tiered storage. Such a stream refuses records instead, before other streams lose theirs. The blocks of the
 //! series stores count as used space, and `series/maintenance.rs` keeps them within half of it.
 
 use std::cmp::Reverse;
@@ -24,7 +24,7 @@ use aklight_log::Retention;
 use tokio_util::sync::CancellationToken;
 
 use super::{CleanupPlan, RetentionTask, deletable_bytes, plan_for_limits};
-use crate::partition::Partition;
+use crate::partition::{Partition, Partitions};
 use crate::replication::spawn_blocking_io;
 
 /// The time between two checks of how much space all partitions use. It is short, because a fast producer
@@ -63,6 +63,15 @@ struct DiskShare {
     unlimited_bytes: u64,
 }
 
+/// Returns the disk space that records and blocks take, in bytes.
+pub(super) fn used_bytes(partitions: &Partitions) -> u64 {
+    partitions
+        .all()
+        .iter()
+        .map(|partition| partition.bytes() + partition.series().tsdb.stats().local_block_bytes)
+        .sum()
+}
+
 impl RetentionTask {
     /// Checks the disk every second until `stop` is cancelled.
     pub(super) async fn run_disk_checks(&self, stop: &CancellationToken) {
@@ -83,7 +92,7 @@ impl RetentionTask {
         let mut capacity = DiskCapacity::new(if is_empty { 0 } else { disk_bytes });
         let (mut low_space, mut warned) = (LowSpaceCounter(0), false);
         loop {
-            let (free, used) = (self.free_bytes(), self.used_bytes());
+            let (free, used) = (self.free_bytes(), used_bytes(&self.partitions));
             if let Some(free) = free {
                 capacity.observe(free + used);
             }
@@ -113,7 +122,10 @@ impl RetentionTask {
             };
             let key = (stream.owner.as_str(), if stream.owner.is_empty() { stream.id } else { 0 });
             let share = shares.entry(key).or_default();
-            if stream.policy(&self.partitions.stream_defaults()).is_unlimited() {
+            // Deleting the oldest records would free no space if they are in the object store.
+            if stream.policy(&self.partitions.stream_defaults()).is_unlimited()
+                || partition.base().remote_bytes() > 0
+            {
                 share.unlimited.push(partition.clone());
                 share.unlimited_bytes += partition.bytes();
             } else {
@@ -222,20 +234,12 @@ impl RetentionTask {
             if !self.delete_oldest(bytes_max, used).await {
                 return true;
             }
-            used = self.used_bytes();
+            used = used_bytes(&self.partitions);
         }
     }
 
     fn free_bytes(&self) -> Option<u64> {
         self.partitions.default.iter().find_map(|partition| partition.log.free_bytes().ok())
-    }
-
-    fn used_bytes(&self) -> u64 {
-        self.partitions
-            .all()
-            .iter()
-            .map(|partition| partition.bytes() + partition.series().tsdb.stats().block_bytes)
-            .sum()
     }
 
     /// Whether a segment can be compressed, so that its partition will soon use less space.

@@ -12,6 +12,7 @@
 mod cleaner;
 mod disk;
 mod required;
+mod tiering;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use std::time::Duration;
 use aklight_common::{Offset, PartitionId, RaftIndex};
 use aklight_log::Retention;
 use cleaner::CleanupPlan;
-pub use required::release_superseded;
+pub use required::release_older;
+pub use tiering::TieringTask;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -84,7 +86,9 @@ impl RetentionTask {
             let plans;
             (plans, schedules) = planned.await.unwrap_or_default();
             for (id, plan) in plans {
-                if let Some(partition) = self.partitions.get(id).filter(|_| !stop.is_cancelled()) {
+                if let Some(partition) =
+                    self.partitions.replica(id).filter(|_| !stop.is_cancelled())
+                {
                     self.clean(&partition, plan).await;
                 }
             }
@@ -121,9 +125,12 @@ fn plan_round(
     now: Instant,
 ) -> Vec<(PartitionId, CleanupPlan)> {
     let (streams, mut plans) = (partitions.streams(), Vec::new());
-    schedules.retain(|id, _| !streams.is_deleted(*id));
+    schedules.retain(|id, _| partitions.replica(*id).is_some());
     for partition in partitions.all().iter() {
-        let Some(stream) = streams.for_partition(partition.id) else { continue };
+        let Some(stream) = streams.for_partition(partition.id).filter(|_| !partition.is_pinned())
+        else {
+            continue;
+        };
         let policy = stream.policy(&partitions.stream_defaults());
         if stream.name == STATE_STREAM {
             partition.topics.set_over_quota(
@@ -148,11 +155,14 @@ fn has_older_records(partitions: &Partitions, stream: &Stream, id: PartitionId) 
     let mut fences = stream.range_of(id).into_iter().flat_map(|range| &range.fences);
     fences.any(|(older, fence)| {
         partitions.get(PartitionId(*older)).is_some_and(|older| {
-            fence.is_none_or(|fence| older.start().0 < fence)
-                && stream
+            let has_topics = |local: Arc<Partition>| {
+                stream
                     .topics
                     .iter()
-                    .any(|claim| older.topics.search(claim).flatten().next().is_some())
+                    .any(|claim| local.topics.search(claim).flatten().next().is_some())
+            };
+            fence.is_none_or(|fence| older.start_offset().0 < fence)
+                && older.local().is_none_or(has_topics)
         })
     })
 }
@@ -170,8 +180,15 @@ impl PartitionSchedule {
         if policy.cleanup.deletes() {
             plan = plan_for_limits(partition, &policy.retention);
             plan.start = plan.start.max(self.expired_by_clock(partition, policy, now));
+            // Deleting a part of an object would bring the rest back to the local disk.
+            plan.start = match base.object_boundary(plan.start) {
+                start if start < plan.start && start <= partition.start() => Offset(0),
+                start => start,
+            };
         }
-        if partition.deleted_before() > bounds.start_offset.min(Offset(base.bounds.start)) {
+        if partition.deleted_before().max(Offset(partition.remote_log().start))
+            > bounds.start_offset.min(Offset(base.bounds.start))
+        {
             plan.start = plan.start.max(partition.start());
         }
         // Replacing files would make a transfer start again, so compaction waits for it.
@@ -218,8 +235,10 @@ impl PartitionSchedule {
         // Only a record's own timestamp counts. For `offset_for_time`, one record with a timestamp far in the past
         // makes all records before it as old.
         let oldest_us = partition.now_us().saturating_sub(age_us);
-        let overdue_end =
-            offset_at_time(partition, partition.start(), oldest_us).min(partition.end());
+        let in_object = partition.base().object_at_time(partition.start(), oldest_us);
+        let overdue_end = in_object
+            .unwrap_or_else(|| offset_at_time(partition, partition.start(), oldest_us))
+            .min(partition.end());
         let current = (overdue_end > partition.start()).then_some((overdue_end, now));
         let grace = Duration::from_micros(age_us / GRACE_DIVISOR).min(GRACE_MAX);
         match self.overdue.filter(|_| current.is_some()) {

@@ -8,11 +8,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_common::record::Record;
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern};
 use serde_json::Value;
 
 use crate::error::StoreError;
-use crate::partition::{Partition, Partitions, newest_retained};
+use crate::partition::query::query_all;
+use crate::partition::{Partition, PartitionProxy, Partitions};
+use crate::read::queries::{ReleaseRetainedQuery, RetainedQuery};
 use crate::read::reader;
 use crate::streams::{STATE_STREAM, STATE_TOPICS};
 
@@ -29,20 +31,11 @@ impl RequiredRecords {
         partition: &Partition,
         below: Offset,
     ) -> Result<Self, StoreError> {
-        let (streams, now_us) = (partitions.streams(), partition.now_us());
+        let now_us = partition.now_us();
         let mut offsets = state_records(partitions, partition, below)?;
-        for (topic, entry) in partition.retained().before(below) {
+        for (_, entry) in partition.retained().before(below) {
             if entry.is_live(now_us) && entry.current >= partition.deleted_before().0 {
                 offsets.push(entry.current);
-                continue;
-            }
-            // The entry is kept while it hides one in another partition.
-            let related = partitions.related(streams.for_topic(&topic));
-            if related
-                .iter()
-                .all(|other| other.id == partition.id || other.retained().get(&topic).is_none())
-            {
-                partition.retained().release(&topic, entry.first);
             }
         }
         let mut ranges: Vec<_> = offsets.into_iter().map(|offset| offset..offset + 1).collect();
@@ -116,30 +109,71 @@ fn is_final(record: &Record<'_>) -> bool {
     record.payload.is_empty() || serde_json::from_slice(record.payload).is_ok_and(has_ended)
 }
 
-/// Finds the topics whose retained entry in `partition` lies before `below`, and which have entries in other partitions
-/// too. Removes all but the newest entry of each, on all replicas.
+/// Removes all but the newest retained entry of the matching topics in these partitions, on all replicas. Returns the time
+/// and the partition of each remaining entry.
 ///
 /// # Errors
 /// When it is not certain that they are removed.
-pub async fn release_superseded(
+pub async fn release_older(
+    partitions: Vec<Arc<PartitionProxy>>,
+    patterns: Vec<Pattern>,
+) -> Result<BTreeMap<String, (u64, PartitionId)>, StoreError> {
+    let (found, mut newest) =
+        (query_all(partitions, &RetainedQuery(patterns)).await?, BTreeMap::new());
+    for (proxy, entry) in
+        found.iter().flat_map(|(proxy, entries)| entries.iter().map(move |it| (proxy, it)))
+    {
+        let known: &mut (u64, PartitionId) = newest.entry(entry.topic.clone()).or_default();
+        *known = (*known).max((entry.time_us, proxy.id));
+    }
+    for (proxy, entries) in found {
+        let superseded = entries.into_iter().filter(|it| newest[&it.topic].1 != proxy.id);
+        for records in
+            superseded.map(|it| (it.topic, it.first)).collect::<Vec<_>>().chunks(RELEASED_MAX)
+        {
+            proxy.query(&ReleaseRetainedQuery(records.to_vec())).await?;
+        }
+    }
+    Ok(newest)
+}
+
+/// Finds the topics whose retained entry in `partition` lies before `below`, and which have entries in other partitions
+/// too. Removes all but the newest entry of each, on all replicas. An entry that has expired or was cleared is kept only
+/// while it hides one in another partition, so it is otherwise removed from this replica.
+///
+/// # Errors
+/// When it is not certain that they are removed.
+pub(super) async fn release_superseded(
     partitions: &Partitions,
-    partition: &Arc<Partition>,
+    partition: &Partition,
     below: Offset,
 ) -> Result<(), StoreError> {
-    let (streams, mut superseded) = (partitions.streams(), BTreeMap::<_, Vec<_>>::new());
-    for (topic, _) in partition.retained().before(below) {
-        let related = partitions.related(streams.for_topic(&topic));
-        let newest = newest_retained(&related, &topic).map(|(id, _)| id);
-        for other in related.iter().filter(|other| Some(other.id) != newest) {
-            if let Some(entry) = other.retained().get(&topic) {
-                superseded.entry(other.id).or_default().push((topic.clone(), entry.first));
-            }
-        }
-        tokio::task::consume_budget().await;
+    let (streams, now_us, mut by_stream) =
+        (partitions.streams(), partition.now_us(), BTreeMap::<_, Vec<_>>::new());
+    for (topic, entry) in partition.retained().before(below) {
+        let stream = streams.for_topic(&topic);
+        by_stream.entry(stream.id).or_default().push((topic, entry));
     }
-    for (id, records) in superseded {
-        for records in records.chunks(RELEASED_MAX) {
-            partitions.find(id)?.release_retained(records.to_vec()).await?;
+    for (stream, entries) in
+        by_stream.iter().filter_map(|(id, entries)| Some((streams.by_id(*id)?, entries)))
+    {
+        let related = partitions.select(stream.related_partitions());
+        for entries in entries.chunks(RELEASED_MAX) {
+            // A broker of an older release does not know the command that releases entries.
+            let related = if streams.version() > 0 { related.clone() } else { Vec::new() };
+            let newest = release_older(
+                related,
+                entries.iter().filter_map(|(topic, _)| Pattern::new(topic).ok()).collect(),
+            )
+            .await?;
+            for (topic, entry) in entries {
+                let is_live =
+                    entry.is_live(now_us) && entry.current >= partition.deleted_before().0;
+                if !is_live && newest.get(topic).is_none_or(|(_, id)| *id == partition.id) {
+                    partition.retained().release(topic, entry.first);
+                }
+            }
+            tokio::task::consume_budget().await;
         }
     }
     Ok(())

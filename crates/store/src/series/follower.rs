@@ -155,7 +155,7 @@ pub async fn flush(partition: &Arc<Partition>) -> io::Result<()> {
 
 /// Saves the manifest, and then removes the files that it no longer names. The caller holds the lock on the
 /// partition's files.
-pub(super) async fn save(partition: &Arc<Partition>) -> io::Result<()> {
+pub async fn save(partition: &Arc<Partition>) -> io::Result<()> {
     let partition = partition.clone();
     partition.group().checkpoint().await?;
     spawn_blocking_io(move || partition.series().tsdb.remove_unused()).await

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use aklight_auth::{Principal, SharedResource};
 use aklight_common::quota::QuotaUsage;
-use aklight_common::record::Record;
+use aklight_common::record::{Record, RecordBatch};
 use aklight_common::series;
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use super::SeriesConfig;
 use super::decode::{FIELDS_MAX, SampleDecoder, SampleKeys};
 use crate::error::StoreError;
 use crate::partition::Partition;
+use crate::partition::series::may_have_samples;
 
 /// Records of the line protocol, Kafka and MQTT may exceed the limits by this part. They are refused as a whole, and
 /// alerts depend on them. So a sender of OTLP or remote write that has reached a limit must not lock them out.
@@ -43,6 +44,18 @@ struct SeriesUsage {
     accounts: HashMap<String, AccountUsage>,
     /// The topics that belong to an account.
     owned: HashSet<Arc<str>>,
+    /// For each source whose partition is on other brokers: its active series, and for how many minutes that is old.
+    remote: HashMap<String, (usize, u32)>,
+}
+
+/// After this many minutes without a request, the series of a source on other brokers are no longer active.
+const REMOTE_MINUTES_MAX: u32 = 60;
+
+/// The active series on the broker that has the replica of a source's partition.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RemoteUsage {
+    pub source_active: usize,
+    pub broker_active: usize,
 }
 
 /// Counts the active series of a broker, in total and for each account.
@@ -66,6 +79,15 @@ fn active_in<'a>(
 }
 
 impl SeriesUsage {
+    fn recount_accounts(&mut self, partitions: &[Arc<Partition>]) {
+        for account in self.accounts.values_mut() {
+            let remote: usize =
+                account.topics.iter().filter_map(|topic| Some(self.remote.get(&**topic)?.0)).sum();
+            account.active =
+                remote + active_in(partitions, account.topics.iter().map(|topic| &**topic));
+        }
+    }
+
     fn assign(&mut self, account: Option<&str>, topic: &str) {
         if let Some(account) = account.filter(|_| !self.owned.contains(topic)) {
             let topic = Arc::<str>::from(topic);
@@ -74,14 +96,14 @@ impl SeriesUsage {
         }
     }
 
-    /// Checks that `count` series can be added if there may be `series_max` in all.
+    /// Checks that `count` series can be added to `active` ones, if there may be `series_max` in all.
     fn check(
         &self,
         account: Option<&str>,
         count: usize,
-        series_max: usize,
+        (active, series_max): (usize, usize),
     ) -> Result<(), SeriesLimit> {
-        let (used, limit) = ((self.active + self.reserved) as u64, series_max as u64);
+        let (used, limit) = ((active + self.reserved) as u64, series_max as u64);
         let own = account
             .map(|name| self.accounts.get(name).map_or(0, |it| it.active + it.reserved) as u64);
         match own {
@@ -123,30 +145,77 @@ impl SeriesLimiter {
         }
     }
 
-    /// Counts the series again, unless their total is unchanged.
-    pub fn refresh(&self, partitions: &[Arc<Partition>]) {
+    /// Counts the series again, unless their total is unchanged. Returns the total.
+    pub fn refresh(&self, partitions: &[Arc<Partition>]) -> usize {
         let active =
             partitions.iter().map(|partition| partition.series().tsdb.stats().active_series).sum();
         let mut usage = self.usage.lock();
         if std::mem::replace(&mut usage.active, active) != active {
-            for account in usage.accounts.values_mut() {
-                account.active = active_in(partitions, account.topics.iter().map(|topic| &**topic));
-            }
+            usage.recount_accounts(partitions);
         }
+        active
+    }
+
+    /// Records how many active series a source has on other brokers.
+    pub fn set_remote(&self, topic: &str, active: usize) {
+        let usage = &mut *self.usage.lock();
+        let old = usage.remote.insert(topic.to_owned(), (active, 0)).map_or(0, |it| it.0);
+        if let Some(account) =
+            usage.accounts.values_mut().find(|it| old != active && it.topics.contains(topic))
+        {
+            account.active = (account.active + active).saturating_sub(old);
+        }
+    }
+
+    /// Returns the reason if a record that another broker forwards has new series, and this broker has reached its limit.
+    /// A broker without a replica cannot know that.
+    pub fn check_forwarded(
+        &self,
+        partition: &Partition,
+        batch: &RecordBatch,
+    ) -> Result<(), String> {
+        if self.usage.lock().active < self.record_series_max() {
+            return Ok(());
+        }
+        let mut is_new = false;
+        let mut sink =
+            SampleKeys(|key: &str, _| is_new |= partition.series().tsdb.newest_ms(key).is_none());
+        let mut decoder = SampleDecoder::new(&mut sink);
+        let records = batch.records().map_while(Result::ok);
+        records
+            .filter(|it| it.topic.starts_with("metrics/") && may_have_samples(it.payload))
+            .for_each(|it| decoder.decode(&it));
+        match is_new {
+            true => Err(format!(
+                "the leader has reached its limit of {} active series (--max-series)",
+                self.config.series_max
+            )),
+            false => Ok(()),
+        }
+    }
+
+    const fn record_series_max(&self) -> usize {
+        self.config.series_max.saturating_add(self.config.series_max / RECORD_HEADROOM_DIVISOR)
     }
 
     /// Forgets which account has written to the topics that have no active series, and counts the series again.
     pub(super) fn forget_inactive(&self, partitions: &[Arc<Partition>]) {
-        let SeriesUsage { accounts, owned, reserved_by_topic, .. } = &mut *self.usage.lock();
+        let usage = &mut *self.usage.lock();
+        let SeriesUsage { accounts, owned, reserved_by_topic, remote, .. } = usage;
+        remote.retain(|topic, (_, minutes)| {
+            *minutes += 1;
+            *minutes <= REMOTE_MINUTES_MAX && active_in(partitions, [&**topic].into_iter()) == 0
+        });
         owned.retain(|topic| {
             reserved_by_topic.contains_key(&**topic)
+                || remote.contains_key(&**topic)
                 || active_in(partitions, [&**topic].into_iter()) > 0
         });
         accounts.retain(|_, account| {
             account.topics.retain(|topic| owned.contains(topic));
-            account.active = active_in(partitions, account.topics.iter().map(|topic| &**topic));
             account.reserved > 0 || !account.topics.is_empty()
         });
+        usage.recount_accounts(partitions);
     }
 
     /// Checks a record that may have samples. It is decoded only if it could exceed a limit.
@@ -160,8 +229,7 @@ impl SeriesLimiter {
         partitions: impl FnOnce() -> Vec<Arc<Partition>>,
     ) -> Result<(), StoreError> {
         let account = principal.quota_account();
-        let series_max =
-            self.config.series_max.saturating_add(self.config.series_max / RECORD_HEADROOM_DIVISOR);
+        let series_max = self.record_series_max();
         let fields_max = record.payload.len() / FIELD_BYTES_MIN + 1;
         // A delta has a second series, for its ids.
         let (topic, count_max) = match series::source(record.topic) {
@@ -170,7 +238,9 @@ impl SeriesLimiter {
         };
         let check = |count| {
             let mut usage = self.usage.lock();
-            usage.check(account, count, series_max).map(|()| usage.assign(account, topic))
+            usage
+                .check(account, count, (usage.active, series_max))
+                .map(|()| usage.assign(account, topic))
         };
         if check(count_max).is_ok() {
             return Ok(());
@@ -214,13 +284,16 @@ impl SeriesReservation {
         &mut self,
         topic: &str,
         partitions: &[Arc<Partition>],
+        remote: Option<RemoteUsage>,
     ) -> Result<(), SeriesLimit> {
-        if self.is_empty() {
+        if self.is_empty() && remote.is_none() {
             self.limiter.refresh(partitions);
         }
         let (active, config) = (active_in(partitions, [topic].into_iter()), &self.limiter.config);
         let mut usage = self.limiter.usage.lock();
-        usage.check(self.account.as_deref(), 1, config.series_max)?;
+        let (active, total) = remote
+            .map_or((active, usage.active), |it| (active + it.source_active, it.broker_active));
+        usage.check(self.account.as_deref(), 1, (total, config.series_max))?;
         if active + usage.reserved_by_topic.get(topic).unwrap_or(&0) >= config.source_series_max {
             return Err(SeriesLimit::Source);
         }

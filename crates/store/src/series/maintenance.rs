@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use aklight_protocol::api::RetentionSetting;
@@ -49,8 +50,9 @@ impl SeriesConfig {
     }
 
     /// Returns the space for blocks on the disk that `stats` describes, in bytes.
-    pub(crate) fn bytes_max_on(&self, stats: &Stats) -> Option<u64> {
-        let disk_bytes = u64::try_from(stats.disk_bytes_max.get()).ok().filter(|bytes| *bytes > 0);
+    pub(crate) fn bytes_max_on(&self, stats: &Stats, is_tiered: bool) -> Option<u64> {
+        let disk_bytes =
+            u64::try_from(stats.disk_bytes_max.get()).ok().filter(|bytes| *bytes > 0 && !is_tiered);
         self.bytes_max.into_iter().chain(disk_bytes.map(|it| it / 100 * BLOCKS_PERCENT)).min()
     }
 }
@@ -113,7 +115,7 @@ impl SeriesTasks {
     }
 
     fn partitions(&self) -> Vec<Arc<Partition>> {
-        self.partitions.covering(&sample_patterns())
+        self.partitions.replicas(self.partitions.streams().covering(&sample_patterns()))
     }
 
     /// Reports an error unless it repeats the last one of that task, or follows from a shutdown.
@@ -157,7 +159,7 @@ impl SeriesTasks {
                     self.report(partition, &mut last_error, "update", &error);
                 }
             }
-            self.limiter.refresh(&partitions);
+            self.shared.active_series.store(self.limiter.refresh(&partitions), Ordering::Relaxed);
         }
     }
 
@@ -199,7 +201,10 @@ impl SeriesTasks {
     ) -> io::Result<()> {
         let tsdb = &partition.series().tsdb;
         let Some(_guard) = partition.group().try_lock_files() else { return Ok(()) };
-        let is_deleted = |block: &BlockMeta| Some(block.day()) <= last_day;
+        let last_remote_day = partition.remote_log().last_deleted_day;
+        let is_deleted = |block: &BlockMeta| {
+            Some(block.day()) <= last_day || block.is_remote && Some(block.day()) <= last_remote_day
+        };
         if !partition.group().is_sending_files() && tsdb.manifest().blocks.iter().any(is_deleted) {
             tsdb.replace(is_deleted, &[]);
             save(partition).await?;
@@ -226,7 +231,7 @@ impl SeriesTasks {
             *days.entry(block.day()).or_default() += block.bytes;
         }
         let config = self.config.with_retention(self.partitions.stored_retention());
-        let bytes_max = config.bytes_max_on(&self.stats);
+        let bytes_max = config.bytes_max_on(&self.stats, self.partitions.has_object_store());
         let (stats, stores) =
             (&self.stats.series, || partitions.iter().map(|partition| &partition.series().tsdb));
         stats.active.set(stores().map(|tsdb| tsdb.stats().active_series as i64).sum());
@@ -258,6 +263,7 @@ impl SeriesTasks {
             );
             self.events.warn("series", text);
         }
+        *self.shared.last_deleted_day.lock() = Some(day);
         Some(day)
     }
 

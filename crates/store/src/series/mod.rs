@@ -23,6 +23,7 @@ pub mod decode;
 mod follower;
 pub mod limits;
 mod maintenance;
+pub mod queries;
 mod recent_metadata;
 mod repair;
 
@@ -32,11 +33,13 @@ use aklight_common::Pattern;
 use aklight_common::labels::encode;
 use aklight_common::series::PER_SOURCE_MAX;
 pub use aklight_tsdb::TOPIC;
-pub use follower::{catch_up, flush_before, read_records};
+use aklight_tsdb::TsdbError;
+pub use follower::{catch_up, flush_before, read_records, save};
 pub use maintenance::{SeriesTasks, compact};
 pub use recent_metadata::RecentMetadata;
 pub use repair::serve_blocks;
 
+use crate::StoreError;
 use crate::partition::series::SAMPLE_PREFIXES;
 
 /// The label with the name of a payload's field.
@@ -115,4 +118,21 @@ pub fn put_series_key<T: AsRef<str>>(key: &mut String, labels: &[(T, T)], topic:
     encode(key, TOPIC, topic);
     encode(key, KIND, kind);
     after.iter().for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
+}
+
+impl From<TsdbError> for StoreError {
+    fn from(error: TsdbError) -> Self {
+        match error {
+            TsdbError::TooManySeries => Self::Refused(error.to_string()),
+            TsdbError::Corrupt(_) => Self::Unavailable(format!(
+                "{error}: a broker of a cluster repairs it within a minute; otherwise see `aklight doctor`, or query other days"
+            )),
+            TsdbError::Io(error) if error.kind() == crate::base::UNAVAILABLE => Self::Unavailable(
+                format!("older samples cannot be read from the object store: {error}"),
+            ),
+            TsdbError::Io(error) => {
+                Self::Internal(format!("the series store cannot be read or written: {error}"))
+            }
+        }
+    }
 }

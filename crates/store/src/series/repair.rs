@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::follower::{flush_before, save};
 use crate::events::EventLog;
 use crate::partition::Partition;
-use crate::partition::series::block_file;
+use crate::partition::series::local_block_file;
 use crate::replication::{PeerError, RpcKind, fetch_snapshot_files, spawn_blocking_io};
 
 /// How long the other broker may take for its flush.
@@ -112,8 +112,11 @@ async fn fetch_day(
     if blocks.iter().map(|block| block.samples).sum::<u64>() < corrupt.samples {
         return Err(io::Error::other("it no longer has that day"));
     }
+    if corrupt.is_remote && blocks.contains(corrupt) {
+        return Err(io::Error::other("it uses the same object"));
+    }
     flush_before(partition, Offset(next_offset)).await?;
-    let files: Vec<_> = blocks.iter().map(block_file).collect();
+    let files: Vec<_> = blocks.iter().filter_map(local_block_file).collect();
     fetch_snapshot_files(&partition.peers, (peer, group), &partition.log, &files)
         .await
         .map(|()| blocks)

@@ -11,14 +11,16 @@ use aklight_protocol::api::StreamSettings;
 use aklight_protocol::jobs::ORDERED_TOPICS;
 use serde::{Deserialize, Serialize};
 
-use super::{AUDIT_STREAM, PartitionRange, STATE_STREAM, StoredStreams, Stream, StreamTable};
+use super::{
+    AUDIT_STREAM, Assignment, PartitionRange, STATE_STREAM, StoredStreams, Stream, StreamTable,
+};
 use crate::error::StoreError;
 
-/// The maximum number of partitions of a cluster. Every broker has a replica of each, which keeps five files open.
+/// The maximum number of partitions of a cluster. A replica keeps five files open.
 pub const PARTITIONS_MAX: u32 = 10_000;
 
 /// The maximum number of partitions that are created by one change.
-const NEW_PARTITIONS_MAX: u32 = 1_000;
+pub const NEW_PARTITIONS_MAX: u32 = 1_000;
 
 /// The maximum number of partitions in the streams of an account that is not an administrator.
 pub const ACCOUNT_PARTITIONS_MAX: u32 = 256;
@@ -40,6 +42,9 @@ pub struct StreamDefinition {
     pub partitions: u32,
     /// See [`PartitionRange::members`].
     pub members: Vec<(u64, String)>,
+    /// The replicas of each partition; empty if they are on every broker.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<Vec<u64>>,
 }
 
 /// A change of the table of streams. `stream` is the id of a stream.
@@ -58,6 +63,21 @@ pub enum StreamChange {
         stream: u64,
         total: u32,
         members: Vec<(u64, String)>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        replicas: Vec<Vec<u64>>,
+    },
+    /// Gives an assignment to partitions that were on every broker so far. Each list has all brokers.
+    Assign(BTreeMap<u32, Vec<u64>>),
+    /// Sets the targets of partitions, unless their assignments have changed after the table's `version`.
+    Reassign {
+        version: u64,
+        targets: BTreeMap<u32, Vec<u64>>,
+    },
+    /// Reports that the members of a partition are the target of its assignment, if that still has this `version`.
+    CompleteReassignment {
+        partition: u32,
+        version: u64,
+        floor: (u64, u64),
     },
     /// Reports that a partition follows `version` of the table from `offset` on. It replaces a higher fence, which the
     /// partition has lost, for example by a power loss before a sync.
@@ -75,6 +95,22 @@ pub enum StreamChange {
     },
 }
 
+impl StreamChange {
+    /// Whether the replicas that the change names are possible in a cluster of these members.
+    pub fn fits_members(&self, members: &[u64]) -> bool {
+        let are_members = |replicas: &Vec<u64>| replicas.iter().all(|id| members.contains(id));
+        match self {
+            Self::Create(definition) => definition.replicas.iter().all(are_members),
+            Self::AddPartitions { replicas, .. } => replicas.iter().all(are_members),
+            Self::Assign(all) => {
+                all.values().all(|it| are_members(it) && it.len() == members.len())
+            }
+            Self::Reassign { targets, .. } => targets.values().all(are_members),
+            _ => true,
+        }
+    }
+}
+
 impl StreamTable {
     /// Returns the table after a change.
     ///
@@ -86,11 +122,11 @@ impl StreamTable {
         new.version += 1;
         match change {
             StreamChange::Create(definition) => {
-                let StreamDefinition { stream, partitions, members } = &**definition;
+                let StreamDefinition { stream, partitions, members, replicas } = &**definition;
                 self.check_name(&stream.name)?;
                 self.check_claims(stream)?;
                 stream.check_settings(&stream.settings)?;
-                let range = self.allocate(&mut new, stream, *partitions, members)?;
+                let range = self.allocate(&mut new, stream, *partitions, members, replicas)?;
                 new.streams.push(Arc::new(Stream { ranges: vec![range], ..stream.clone() }));
             }
             StreamChange::Alter { stream, old, new: settings } => {
@@ -100,9 +136,38 @@ impl StreamTable {
                     let text = "another request has changed the stream at the same time: try again";
                     return Err(StoreError::Refused(text.to_owned()));
                 }
+                let switches_compaction = old.cleanup.compacts() != settings.cleanup.compacts();
                 stream.settings = (**settings).clone();
+                let id = stream.id;
+                if switches_compaction && !new.assignments.is_empty() {
+                    new.compaction_changes.insert(id, new.version);
+                }
             }
-            StreamChange::AddPartitions { stream, total, members } => {
+            StreamChange::Assign(all) => {
+                for (id, replicas) in
+                    all.iter().filter(|(id, _)| self.owners.contains_key(&PartitionId(**id)))
+                {
+                    let assignment = Assignment::new(replicas.clone(), 0, new.version);
+                    new.assignments.entry(*id).or_insert(Arc::new(assignment));
+                }
+            }
+            StreamChange::Reassign { version, targets } => {
+                for (id, target) in targets {
+                    if let Some(old) =
+                        new.assignments.get_mut(id).filter(|it| it.version <= *version)
+                    {
+                        Arc::make_mut(old).reassign(target, new.version);
+                    }
+                }
+            }
+            StreamChange::CompleteReassignment { partition, version, floor } => {
+                if let Some(old) =
+                    new.assignments.get_mut(partition).filter(|it| it.version == *version)
+                {
+                    Arc::make_mut(old).complete(*floor, new.version);
+                }
+            }
+            StreamChange::AddPartitions { stream, total, members, replicas } => {
                 let old = self.by_id(*stream).ok_or_else(deleted_error)?;
                 if !old.is_series() {
                     refuse_built_in(old, "get more partitions")?;
@@ -114,7 +179,7 @@ impl StreamTable {
                         old.name
                     )));
                 }
-                let range = self.allocate(&mut new, old, total - count, members)?;
+                let range = self.allocate(&mut new, old, total - count, members, replicas)?;
                 find_mut(&mut new, *stream)?.ranges.push(range);
             }
             StreamChange::Fence { partition, version, offset } => {
@@ -161,8 +226,11 @@ impl StreamTable {
             StreamChange::AddPartitions { stream, total, .. } => {
                 self.by_id(*stream).is_some_and(|stream| stream.partition_count() == *total)
             }
-            // A fence is never refused.
-            StreamChange::Fence { .. } => true,
+            // These are never refused. Their authors repeat them as long as the table needs them.
+            StreamChange::Fence { .. }
+            | StreamChange::Assign(_)
+            | StreamChange::Reassign { .. }
+            | StreamChange::CompleteReassignment { .. } => true,
             StreamChange::DeleteRecords { partition, before } => {
                 self.deleted_before(PartitionId(*partition)).0 >= *before
             }
@@ -283,6 +351,7 @@ impl StreamTable {
         stream: &Stream,
         count: u32,
         members: &[(u64, String)],
+        replicas: &[Vec<u64>],
     ) -> Result<PartitionRange, StoreError> {
         if !(1..=NEW_PARTITIONS_MAX).contains(&count) {
             let text = format!("1 to {NEW_PARTITIONS_MAX} partitions can be created at a time");
@@ -309,6 +378,10 @@ impl StreamTable {
         let sources = self.iter().filter(held_topics).flat_map(|other| other.partitions());
         let fences: BTreeMap<_, _> = sources.map(|id| (id.0, None)).collect();
         let first = std::mem::replace(&mut new.next_partition, next);
+        for (id, replicas) in (first..next).zip(replicas) {
+            new.assignments
+                .insert(id, Arc::new(Assignment::new(replicas.clone(), new.version, new.version)));
+        }
         Ok(PartitionRange { first, count, version: new.version, members: members.to_vec(), fences })
     }
 }
@@ -348,6 +421,8 @@ fn delete(stored: &mut StoredStreams, stream: &Arc<Stream>) {
     let is_own = |id: &u32| stream.range_of(PartitionId(*id)).is_some();
     stored.streams.retain(|other| other.id != stream.id);
     stored.deleted_before.retain(|id, _| !is_own(id));
+    stored.assignments.retain(|id, _| !is_own(id));
+    stored.compaction_changes.remove(&stream.id);
     update_ranges(
         stored,
         |range| range.fences.keys().any(is_own),
@@ -372,7 +447,8 @@ mod tests {
             ranges: Vec::new(),
             ..(**table.default_stream()).clone()
         };
-        let definition = StreamDefinition { stream, partitions: 1, members: Vec::new() };
+        let definition =
+            StreamDefinition { stream, partitions: 1, members: Vec::new(), replicas: Vec::new() };
         table.apply(&StreamChange::Create(Box::new(definition)))
     }
 
@@ -394,7 +470,12 @@ mod tests {
     fn a_key_moves_only_to_a_new_partition() {
         let mut table = create(&StreamTable::new(2), "logs", &["logs/#"]).expect("disjoint");
         for total in 2..=5 {
-            let change = StreamChange::AddPartitions { stream: 100, total, members: Vec::new() };
+            let change = StreamChange::AddPartitions {
+                stream: 100,
+                total,
+                members: Vec::new(),
+                replicas: Vec::new(),
+            };
             let grown = table.apply(&change).expect("applies");
             let route = |table: &StreamTable, hash| table.for_topic("logs/a").partition_for(hash);
             let moved = (0..60).filter(|hash| route(&grown, *hash) != route(&table, *hash));

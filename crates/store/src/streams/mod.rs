@@ -10,17 +10,26 @@
 //! older partitions up to the fences first, so the records of a topic keep their order. New partitions of an existing
 //! stream are fenced in the same way, because keys move to them.
 
+mod assignment;
 mod change;
+mod placement;
+mod relocation;
 mod settings;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use aklight_common::tree::PatternTree;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
-pub use change::{ACCOUNT_PARTITIONS_MAX, PARTITIONS_MAX, StreamChange, StreamDefinition};
+pub use assignment::Assignment;
+pub use change::{
+    ACCOUNT_PARTITIONS_MAX, NEW_PARTITIONS_MAX, PARTITIONS_MAX, StreamChange, StreamDefinition,
+};
+pub use placement::{
+    Liveness, PlacementBroker, PlacementBrokers, PlacementPlanner, REPLICAS_DEFAULT, rack_peers,
+};
 use serde::{Deserialize, Serialize};
 pub use settings::{RetentionPolicy, SEGMENT_BYTES_MIN, StreamDefaults};
 
@@ -97,6 +106,13 @@ impl Stream {
         self.ranges.iter().flat_map(PartitionRange::ids)
     }
 
+    /// Returns the partitions that may hold records of one of its topics: its own, and those that it has fenced.
+    pub fn related_partitions(&self) -> BTreeSet<PartitionId> {
+        let fenced =
+            self.ranges.iter().flat_map(|range| range.fences.keys().copied().map(PartitionId));
+        fenced.chain(self.partitions()).collect()
+    }
+
     pub fn partition_count(&self) -> u32 {
         self.ranges.iter().map(|range| range.count).sum()
     }
@@ -105,13 +121,17 @@ impl Stream {
     /// hash either moves to a new partition or stays where it was, because no fence orders the older partitions among
     /// themselves.
     pub fn partition_for(&self, hash: u64) -> PartitionId {
+        self.partitions_for(hash).next().unwrap_or_default()
+    }
+
+    /// Returns the results that [`Self::partition_for`] has had since the stream was created, the current one first.
+    pub fn partitions_for(&self, hash: u64) -> impl Iterator<Item = PartitionId> {
         let mut count = self.partition_count();
-        let found = self.ranges.iter().rev().find_map(|range| {
+        self.ranges.iter().rev().filter_map(move |range| {
             let index = (hash % u64::from(count)) as u32;
             count -= range.count;
             Some(PartitionId(range.first + index.checked_sub(count)?))
-        });
-        found.unwrap_or_default()
+        })
     }
 
     /// Returns the range that contains a partition, if it belongs to this stream.
@@ -130,6 +150,12 @@ impl Stream {
     pub fn is_built_in(&self) -> bool {
         self.is_series()
             || [DEFAULT_STREAM, AUDIT_STREAM, STATE_STREAM].contains(&self.name.as_str())
+    }
+
+    /// Whether every broker has a replica, whatever their number. Each broker reads queues, alerts and the records before
+    /// the fences of other streams from its own disk.
+    pub fn is_on_all_brokers(&self) -> bool {
+        self.is_default() || self.name == STATE_STREAM
     }
 
     /// Returns the only topic of the stream, if it claims only one.
@@ -157,6 +183,13 @@ struct StoredStreams {
     deleted: VecDeque<Arc<Stream>>,
     /// The offset before which a user has deleted the records of a partition.
     deleted_before: BTreeMap<u32, u64>,
+    /// The replicas of the partitions that are not on every broker.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    assignments: BTreeMap<u32, Arc<Assignment>>,
+    /// For each stream whose compaction was switched on or off, the version that did so last. It is recorded only while
+    /// there are assignments.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    compaction_changes: BTreeMap<u64, u64>,
 }
 
 /// All streams of the cluster.
@@ -235,6 +268,8 @@ impl StreamTable {
             streams: vec![Arc::new(default)],
             deleted: VecDeque::new(),
             deleted_before: BTreeMap::new(),
+            assignments: BTreeMap::new(),
+            compaction_changes: BTreeMap::new(),
         })
     }
 
@@ -297,6 +332,61 @@ impl StreamTable {
     /// Returns all partitions in the order of their ids.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.owners.keys().copied()
+    }
+
+    /// Returns the replicas of a partition, or `None` if it is on every broker or does not exist.
+    pub fn assignment(&self, partition: PartitionId) -> Option<&Assignment> {
+        self.stored.assignments.get(&partition.0).map(Arc::as_ref)
+    }
+
+    /// Returns the partitions that have an assignment.
+    pub fn assignments(&self) -> impl Iterator<Item = (PartitionId, &Stream, &Assignment)> {
+        self.stored.assignments.iter().filter_map(|(id, assignment)| {
+            Some((PartitionId(*id), &**self.for_partition(PartitionId(*id))?, &**assignment))
+        })
+    }
+
+    /// Returns the version from which on a broker has had files of a partition, or `None` if it should have none. The
+    /// version is 0 for a partition that is on every broker.
+    pub fn held_since(&self, partition: PartitionId, broker: BrokerId) -> Option<u64> {
+        match self.assignment(partition) {
+            Some(assignment) => assignment.holders.get(&broker.0).copied(),
+            None => self.owners.contains_key(&partition).then_some(0),
+        }
+    }
+
+    /// Whether a broker must delete its replica of a partition, because the partition was deleted or has moved.
+    pub fn is_revoked(&self, partition: PartitionId, broker: BrokerId) -> bool {
+        partition < self.next_partition() && self.held_since(partition, broker).is_none()
+    }
+
+    /// Whether a broker serves the reads of a partition from its own replica.
+    pub fn is_replica(&self, partition: PartitionId, broker: BrokerId) -> bool {
+        self.assignment(partition).is_none_or(|it| it.replicas.contains(&broker.0))
+    }
+
+    /// Whether a reader of `pattern` misses a record if it skips deleted records of a partition. `has_lost` decides that if
+    /// the pattern is not written to the partition any more.
+    pub fn may_have_lost(
+        &self,
+        partition: PartitionId,
+        pattern: &Pattern,
+        has_lost: impl FnOnce() -> bool,
+    ) -> bool {
+        let Some(stream) = self.for_partition(partition).filter(|it| it.overlaps(pattern)) else {
+            return false;
+        };
+        let has_claimed = |other: &Arc<Stream>| {
+            other.id != stream.id
+                && other.ranges[0].fences.contains_key(&partition.0)
+                && other.topics.iter().any(|claim| claim.covers(pattern))
+        };
+        !self.iter().any(has_claimed) || has_lost()
+    }
+
+    /// Returns the last version that has switched the compaction of a stream on or off, if one has.
+    pub fn compaction_change(&self, stream: &Stream) -> Option<u64> {
+        self.stored.compaction_changes.get(&stream.id).copied()
     }
 
     /// Whether a partition belonged to a stream that was deleted.

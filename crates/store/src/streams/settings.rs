@@ -39,6 +39,8 @@ pub struct StreamDefaults {
     pub segment_bytes: u64,
     /// The size of the disk, or `None` if records may fill it.
     pub disk_bytes: Option<u64>,
+    /// How many bytes a partition keeps on the local disk, or `None` if there is no object store.
+    pub local_bytes: Option<u64>,
 }
 
 /// The settings that are in force for the partitions of a stream. See [`StreamSettings`].
@@ -47,6 +49,8 @@ pub struct RetentionPolicy {
     pub cleanup: CleanupPolicy,
     /// The limits, which apply only if the cleanup policy deletes.
     pub retention: Retention,
+    /// The size of the log above which its oldest segments are moved to the object store, if they are.
+    pub local_bytes: Option<u64>,
     pub segment_bytes: u64,
     pub tombstone_retention_ms: u64,
     pub compaction_lag_ms_min: u64,
@@ -54,17 +58,21 @@ pub struct RetentionPolicy {
 }
 
 impl RetentionPolicy {
-    /// Whether no record is ever deleted for its age or for lack of space.
+    /// Whether no record is ever deleted for lack of space.
     pub fn is_unlimited(&self) -> bool {
-        !self.cleanup.deletes() || self.retention == Retention::default()
+        self.local_bytes.is_some()
+            || !self.cleanup.deletes()
+            || self.retention == Retention::default()
     }
 
     /// Returns the policy in the form that users see.
     pub fn to_settings(self) -> StreamSettings {
         StreamSettings {
             cleanup: self.cleanup,
+            replicas: None,
             retention_ms: Some(self.retention.age_us.map_or(0, |us| us.div_ceil(1000))),
             retention_bytes: Some(self.retention.bytes.unwrap_or_default()),
+            local_retention_bytes: Some(self.local_bytes.unwrap_or_default()),
             segment_bytes: Some(self.segment_bytes),
             tombstone_retention_ms: Some(self.tombstone_retention_ms),
             compaction_lag_ms_min: Some(self.compaction_lag_ms_min),
@@ -98,13 +106,22 @@ impl Stream {
         };
         let share =
             retention.bytes.filter(|_| !self.is_default()).map(|it| it / SEGMENTS_PER_LIMIT);
-        let segment_bytes = share.into_iter().chain(settings.segment_bytes).min();
+        let is_tiered = settings.cleanup == CleanupPolicy::Delete
+            && (self.is_default() || !self.is_built_in())
+            && settings.kafka_configs.get("remote.storage.enable").is_none_or(|it| it == "true");
+        let local_bytes =
+            defaults.local_bytes.map(|bytes| settings.local_retention_bytes.unwrap_or(bytes));
+        let local_bytes = local_bytes.filter(|bytes| *bytes > 0 && is_tiered);
+        let local_share = local_bytes.map(|it| it / SEGMENTS_PER_LIMIT);
+        let segment_bytes =
+            share.into_iter().chain(local_share).chain(settings.segment_bytes).min();
         let compaction_lag_ms_min = settings.compaction_lag_ms_min.unwrap_or_default();
         // Kafka compacts a segment when it is closed, so its users set `segment.ms` to get an earlier compaction.
         let segment_ms = settings.kafka_configs.get("segment.ms").and_then(|it| it.parse().ok());
         RetentionPolicy {
             cleanup: settings.cleanup,
             retention,
+            local_bytes,
             segment_bytes: segment_bytes
                 .map_or(u64::MAX, |bytes| bytes.max(SEGMENT_BYTES_MIN))
                 .min(defaults.segment_bytes),
@@ -129,6 +146,16 @@ impl Stream {
         } else if self.is_built_in() && settings.cleanup != CleanupPolicy::Delete {
             let text = format!("the cleanup policy of the stream {} cannot be changed", self.name);
             Err(StoreError::Refused(text))
+        } else if self.is_on_all_brokers() && settings.replicas.is_some() {
+            Err(StoreError::Refused(format!(
+                "the stream {} has a replica on every broker",
+                self.name
+            )))
+        } else if settings.local_retention_bytes.is_some_and(|bytes| bytes > 0)
+            && (self.is_built_in() || settings.cleanup.compacts())
+        {
+            let text = "a compacted or built-in stream keeps all its records on the local disk: omit the local retention size";
+            Err(StoreError::Invalid(text.to_owned()))
         } else if settings.segment_bytes.is_some_and(|bytes| bytes < SEGMENT_BYTES_MIN) {
             let text = format!("the segment size must be at least {SEGMENT_BYTES_MIN} bytes");
             Err(StoreError::Invalid(text))

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use aklight_common::PartitionId;
 use aklight_common::partitioner::djb2;
 use aklight_common::record::{ProducerSequence, Record};
-use aklight_common::{Offset, PartitionId};
 
 use crate::error::StoreError;
 use crate::metadata::FORMAT_STREAMS;
@@ -61,9 +61,19 @@ impl RecordRouter {
                 let (current, other) =
                     if compacts { (by_topic, sequence) } else { (sequence, by_topic) };
                 // The cleanup policy may have changed since the original of a repeated record was stored.
-                let status = partitions
-                    .get(stream.partition_for(other))
-                    .map(|partition| partition.sequence_status(producer, sequence));
+                let status = match (
+                    partitions.get(stream.partition_for(other)),
+                    self.streams.compaction_change(stream),
+                ) {
+                    (Some(proxy), Some(version)) => Some(
+                        proxy
+                            .sequence_status((0, version), producer, sequence)
+                            .ok_or_else(|| moving_error(stream))?,
+                    ),
+                    (proxy, _) => proxy
+                        .and_then(|it| it.local())
+                        .map(|it| it.sequence_status(producer, sequence)),
+                };
                 if matches!(status, Some(SequenceStatus::Stored(_))) { other } else { current }
             }
             None if compacts => topic_hash(stream, record.topic),
@@ -108,8 +118,24 @@ impl RecordRouter {
     #[inline]
     pub(super) fn is_moving(&self, partitions: &Partitions, topic: &str) -> bool {
         let stream = self.streams.for_topic(topic);
-        let end = |id| Some(partitions.get(id).map_or(Offset(0), |older| older.end()));
-        !stream.is_default() && !stream.ranges.iter().all(|range| range.is_reached(end))
+        if stream.is_default() {
+            return false;
+        }
+        let is_known =
+            |id, covered| partitions.get(id).is_some_and(|it| it.knows_sequences(covered));
+        let fences = stream.ranges.iter().flat_map(|range| &range.fences);
+        let unknown = fences
+            .filter(|(id, fence)| {
+                fence.is_none_or(|fence| !is_known(PartitionId(**id), (fence, 0)))
+            })
+            .count();
+        let change = self.streams.compaction_change(stream);
+        // All partitions are visited, because each starts its request for the sequence numbers then.
+        unknown
+            + change.map_or(0, |version| {
+                stream.partitions().filter(|id| !is_known(*id, (0, version))).count()
+            })
+            > 0
     }
 
     /// Checks that a partition belongs to the stream of a topic.
@@ -125,6 +151,13 @@ impl RecordRouter {
     }
 }
 
+fn moving_error(stream: &Stream) -> StoreError {
+    StoreError::Unavailable(format!(
+        "the stream {} is being created or changed: try again",
+        stream.name
+    ))
+}
+
 /// Hashes the levels of a topic by which a stream partitions the messages of MQTT.
 fn topic_hash(stream: &Stream, topic: &str) -> u64 {
     let Some(last) = usize::from(stream.mqtt_partition_levels).checked_sub(1) else { return 0 };
@@ -138,7 +171,7 @@ fn topic_hash(stream: &Stream, topic: &str) -> u64 {
 fn has_lease_moved(partitions: &Partitions, stream: &Stream, topic: &str) -> bool {
     topic.starts_with("consumers/")
         && stream.name == STATE_STREAM
-        && partitions.get(stream.partition_for(0)).is_some_and(|it| it.topics.contains(topic))
+        && partitions.local(stream.partition_for(0)).is_some_and(|it| it.topics.contains(topic))
 }
 
 /// If a record repeats one that was stored before its topic moved to new partitions, returns the partition that has the
@@ -153,12 +186,12 @@ fn original_partition(
 ) -> Result<Option<PartitionId>, StoreError> {
     let Some(ProducerSequence { producer, sequence }) = sequence else { return Ok(None) };
     for (id, fence) in stream.ranges.iter().flat_map(|range| &range.fences) {
-        let older = partitions.get(PartitionId(*id)).zip(*fence);
-        let Some((older, fence)) = older.filter(|(older, fence)| older.end().0 >= *fence) else {
-            let text = format!("the stream {} is being created or changed: try again", stream.name);
-            return Err(StoreError::Unavailable(text));
-        };
-        match older.sequence_status(producer, sequence) {
+        let (older, fence) =
+            partitions.get(PartitionId(*id)).zip(*fence).ok_or_else(|| moving_error(stream))?;
+        match older
+            .sequence_status((fence, 0), producer, sequence)
+            .ok_or_else(|| moving_error(stream))?
+        {
             SequenceStatus::Stored(offset) if offset.0 < fence => return Ok(Some(older.id)),
             // The record may be a repeat, so it must get the same error as without the move. A partition that still
             // has the producer's newer records also evicts numbers that it has never seen, but no client keeps a record

@@ -55,7 +55,16 @@ impl FrameRef {
 }
 
 impl ChunkMeta {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    /// Returns the references to the frames that hold the samples.
+    pub fn frames_mut(&mut self) -> impl Iterator<Item = &mut FrameRef> {
+        let values = match &mut self.values {
+            ChunkValues::Constant(_) => None,
+            ChunkValues::Numbers(frame) | ChunkValues::Objects(frame) => Some(frame),
+        };
+        self.times.iter_mut().chain(values)
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
         let ChunkInfo { first_ms, last_ms, summary } = self.info;
         for number in [self.count as i64, first_ms.rem_euclid(DAY_MS), last_ms - first_ms] {
             put_varint(out, number.cast_unsigned());
@@ -83,7 +92,7 @@ impl ChunkMeta {
         }
     }
 
-    pub(super) fn decode(reader: &mut VarintReader<'_>, day: i64) -> Option<Self> {
+    pub fn decode(reader: &mut VarintReader<'_>, day: i64) -> Option<Self> {
         let mut below = |limit: i64| {
             reader.unsigned().and_then(|it| i64::try_from(it).ok()).filter(|it| *it < limit)
         };

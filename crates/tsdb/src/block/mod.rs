@@ -23,10 +23,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use aklight_log::{Disk, DiskFile};
-pub use chunk::ChunkMeta;
+pub use chunk::{ChunkMeta, FrameRef};
 use foldhash::fast::FixedState;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{UnitWeighter, Weighter};
+pub use reader::decode_chunk;
 use serde::{Deserialize, Serialize};
 pub use writer::BlockWriter;
 
@@ -69,6 +70,9 @@ pub struct BlockMeta {
     pub crc: u32,
     /// When the newest of the samples was flushed, in Unix milliseconds.
     pub flushed_ms: i64,
+    /// Whether the file is in the object store, and not on the local disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote: bool,
 }
 
 impl BlockMeta {
@@ -85,6 +89,14 @@ impl BlockMeta {
             .unwrap_or_default()
             .strftime("%F")
             .to_string()
+    }
+
+    /// Returns the day in the name of a block's file, or `None` if it is not such a name.
+    #[must_use]
+    pub fn day_of(file_name: &str) -> Option<i64> {
+        let date = file_name.strip_suffix(BLOCK_SUFFIX)?.rsplitn(3, '-').nth(2)?;
+        let start: jiff::Timestamp = format!("{date}T00:00Z").parse().ok()?;
+        Some(start.as_millisecond().div_euclid(DAY_MS))
     }
 
     /// Returns the name of the file, which depends only on its content.
@@ -142,7 +154,11 @@ pub struct BlockDir {
     pub disk: Arc<dyn Disk>,
     pub path: PathBuf,
     pub cache: Arc<BlockCache>,
+    pub open_remote: Option<Arc<OpenRemoteFn>>,
 }
+
+/// Returns the file of a block that is in the object store.
+pub type OpenRemoteFn = dyn Fn(&BlockMeta) -> Arc<dyn DiskFile> + Send + Sync;
 
 /// A block that can be read. Its file is opened when it is needed, and must exist as long as this value does.
 pub struct Block {

@@ -86,7 +86,10 @@ impl Block {
 
     fn read(&self, position: u64, length: u64) -> Result<Vec<u8>, TsdbError> {
         self.check(position.checked_add(length).filter(|end| *end <= self.meta.bytes))?;
-        let open = || self.dir.disk.open_read(&self.dir.path.join(self.meta.file_name()));
+        let open = || match &self.dir.open_remote {
+            Some(open_remote) if self.meta.is_remote => Ok(open_remote(&self.meta)),
+            _ => self.dir.disk.open_read(&self.dir.path.join(self.meta.file_name())),
+        };
         let mut bytes = vec![0; length as usize];
         let file = self.dir.cache.files.get_or_insert_with(&self.id, open);
         match file.and_then(|file| read_exact_at(&*file, &mut bytes, position)) {
@@ -257,36 +260,52 @@ impl Block {
         })
     }
 
+    /// Returns the content of a frame.
+    pub fn frame_content(&self, frame: FrameRef) -> Result<Vec<u8>, TsdbError> {
+        self.frame(frame, |bytes| Some(bytes.to_vec()))
+    }
+
     /// Appends the samples of a chunk to `out`.
     pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
-        let (start, first_ms, last_ms) = (out.times.len(), chunk.info.first_ms, chunk.info.last_ms);
-        let interval_ms =
-            (last_ms - first_ms).checked_div(chunk.count as i64 - 1).unwrap_or_default();
-        out.times.extend((0..chunk.count as i64).map(|index| first_ms + index * interval_ms));
-        out.values.resize(
-            start + chunk.count,
-            if let ChunkValues::Constant(value) = chunk.values { value } else { 0.0 },
-        );
-        let (times, values) = (&mut out.times[start..], &mut out.values[start..]);
-        if let Some(frame) = chunk.times {
-            self.frame(frame, |bytes| get_integers(bytes, times))?;
-        }
-        self.check(
-            ((times[0], times[times.len() - 1]) == (first_ms, last_ms)
-                && times.is_sorted_by(|a, b| a < b))
-            .then_some(()),
-        )?;
-        match chunk.values {
-            ChunkValues::Constant(_) => {}
-            ChunkValues::Numbers(frame) => self.frame(frame, |bytes| get_numbers(bytes, values))?,
-            ChunkValues::Objects(frame) => {
-                let objects =
-                    self.frame(frame, |bytes| get_objects(&decompress(bytes)?, values))?;
-                out.add_objects(start, &objects);
-            }
-        }
-        Ok(())
+        self.check(decode_chunk(chunk, out, |frame, decode| self.frame(frame, decode).map(Some))?)
     }
+}
+
+/// Appends the samples of a chunk to `out`. `with_frame` passes the content of a frame to its second argument. Returns
+/// `None` if the chunk is not valid.
+pub fn decode_chunk(
+    chunk: &ChunkMeta,
+    out: &mut Samples,
+    with_frame: impl Fn(FrameRef, &mut dyn FnMut(&[u8]) -> Option<()>) -> Result<Option<()>, TsdbError>,
+) -> Result<Option<()>, TsdbError> {
+    let (start, first_ms, last_ms) = (out.times.len(), chunk.info.first_ms, chunk.info.last_ms);
+    let interval_ms = (last_ms - first_ms).checked_div(chunk.count as i64 - 1).unwrap_or_default();
+    out.times.extend((0..chunk.count as i64).map(|index| first_ms + index * interval_ms));
+    out.values.resize(
+        start + chunk.count,
+        if let ChunkValues::Constant(value) = chunk.values { value } else { 0.0 },
+    );
+    let (times, values) = (&mut out.times[start..], &mut out.values[start..]);
+    if let Some(frame) = chunk.times
+        && with_frame(frame, &mut |bytes| get_integers(bytes, times))?.is_none()
+    {
+        return Ok(None);
+    }
+    if (times[0], times[times.len() - 1]) != (first_ms, last_ms)
+        || !times.is_sorted_by(|a, b| a < b)
+    {
+        return Ok(None);
+    }
+    let mut objects = Vec::new();
+    let decoded = match chunk.values {
+        ChunkValues::Constant(_) => Some(()),
+        ChunkValues::Numbers(frame) => with_frame(frame, &mut |bytes| get_numbers(bytes, values))?,
+        ChunkValues::Objects(frame) => with_frame(frame, &mut |bytes| {
+            get_objects(&decompress(bytes)?, values).map(|it| objects = it)
+        })?,
+    };
+    out.add_objects(start, &objects);
+    Ok(decoded)
 }
 
 /// Returns the distinct objects of a chunk, and writes the index of each sample's object to `values`.

@@ -160,6 +160,7 @@ impl BlockWriter {
             day,
         };
         let meta = BlockMeta {
+            is_remote: false,
             min_ms: i64::MAX,
             max_ms: i64::MIN,
             series: 0,

@@ -39,6 +39,7 @@ impl InMemoryBroker {
         let clock: SharedClock = ManualClock::at(u64::from(START_S) * 1_000_000);
         let disk = MemoryDisk::new();
         let environment = NodeEnvironment {
+            object_storage: None,
             clock: clock.clone(),
             disk: disk.shared(),
             open_log: open_log(disk, clock.clone()),
@@ -97,5 +98,7 @@ fn config(tail_cache_bytes: usize) -> StoreConfig {
         disk_bytes: None,
         inflight_bytes_max: 256 << 20,
         series: aklight_store::SeriesConfig::default(),
+        placement: aklight_store::PlacementConfig::default(),
+        tiering: aklight_store::TieringConfig::default(),
     }
 }

@@ -170,7 +170,7 @@ fn build(
     patterns: &[Pattern],
     query: &OverviewQuery,
 ) -> Result<Overview, Problem> {
-    let (now, mut latest) = (store.now_us() / 1000, store.latest(patterns)?);
+    let (now, mut latest) = (store.now_us() / 1000, store.blocking_latest(patterns)?);
     latest.retain(|it| {
         split_topic(&it.topic).is_some_and(|(_, container, _)| {
             let is_recent = now.saturating_sub(it.time_us / 1000) < CONTAINER_TTL_MS;
@@ -256,7 +256,8 @@ fn add_alerts(store: &StoreHandle, entities: &mut Entities) -> Result<(), Proble
     if !patterns.iter().any(|pattern| store.may_read_any(pattern)) {
         return Ok(());
     }
-    let alerts = read_json(store, &store.latest(&patterns)?, PAYLOAD_BYTES_MAX)?.into_iter();
+    let alerts =
+        read_json(store, &store.blocking_latest(&patterns)?, PAYLOAD_BYTES_MAX)?.into_iter();
     for alert in alerts.map(|record| record.payload).filter(|alert| alert["state"] == "firing") {
         // The alert of a PromQL rule names its host and its container in labels. An exporter's instance has a port.
         let label = |name: &str| alert["labels"][name].as_str().unwrap_or_default();

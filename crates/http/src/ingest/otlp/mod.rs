@@ -109,7 +109,7 @@ async fn store_request(
 ) -> Result<Option<ExportMetricsPartialSuccess>, Problem> {
     let (shared, account) = (state.clone(), store.principal().name().to_owned());
     let add = move |batch: &mut _| {
-        let request = parse_request(body, is_json, is_gzip)?;
+        let request = parse_request(body.clone(), is_json, is_gzip)?;
         series::add(
             &request,
             series::RequestContext {

@@ -106,8 +106,7 @@ fn find_superseded(records: &[StoredRecord]) -> Option<String> {
 async fn read_partitions(store: StoreHandle) -> Result<Vec<StoredRecord>, StoreError> {
     store.strict_read_barrier(ReadScope::All).await?;
     let (filter, mut records) = (store.filter(&Pattern::all())?, Vec::new());
-    for partition in store.partitions() {
-        let id = partition.id;
+    for id in store.covering_partitions(&[Pattern::all()]) {
         let reading = store.read_from((id, Offset(0)), &filter, |offset, record| {
             let (topic, key, payload) = (record.topic, record.key, record.payload);
             let stored = StoredRecord::decode((id, offset), topic, key, payload, record.attributes);

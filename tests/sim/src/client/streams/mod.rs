@@ -40,7 +40,7 @@ const PROBE_KEY: &[u8] = b"probe";
 ///
 /// # Errors
 /// When the cluster is not ready yet. The call can be repeated.
-pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
+pub async fn set_up(store: StoreHandle, replicas: Option<u32>) -> Result<(), StoreError> {
     if store.stream(COMPACTED).await.is_err() {
         // These times are shorter than the interval of retention, so that each of its rounds has work.
         let settings = StreamSettings {
@@ -51,7 +51,14 @@ pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
             ..StreamSettings::default()
         };
         let (name, topics) = (COMPACTED.to_owned(), vec![COMPACTED.to_owned()]);
-        let new = NewStream { name, topics, partitions: Some(2), settings, ..NewStream::default() };
+        let new = NewStream {
+            name,
+            topics,
+            partitions: Some(2),
+            replicas,
+            settings,
+            ..NewStream::default()
+        };
         store.create_stream(new, false).await?;
     }
     for (id, _) in CONSUMERS {

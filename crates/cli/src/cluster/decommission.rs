@@ -1,0 +1,91 @@
+//! `aklight cluster decommission`: drains a broker. The cluster does the work, so it continues if the command is interrupted.
+
+use std::time::Duration;
+
+use aklight_cli_support::login;
+use aklight_protocol::api::ClusterView;
+use anyhow::bail;
+use clap::Args;
+use serde_json::json;
+
+use super::parse_broker_id;
+use super::status::fetch_status;
+use crate::confirmation::ConfirmationArgs;
+use aklight_cli_support::http::AdminArgs;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A broker applies the change a moment after the one that has accepted it. After this many polls, it has been cancelled.
+const POLLS_UNTIL_CANCELLED: u32 = 10;
+
+#[derive(Debug, Args)]
+pub struct DecommissionArgs {
+    /// The broker's id
+    #[arg(value_name = "ID", value_parser = parse_broker_id)]
+    broker: u64,
+    /// Return as soon as the replicas have begun to move
+    #[arg(long)]
+    no_wait: bool,
+    /// Keep a broker that is being decommissioned
+    #[arg(long, conflicts_with = "no_wait")]
+    cancel: bool,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
+    let DecommissionArgs { broker, no_wait, cancel, confirmation, common } = args;
+    if !cancel {
+        let prompt =
+            format!("Move the replicas of broker {broker} away, and remove it permanently?");
+        confirmation.ask(async { Ok(prompt) }).await?;
+    }
+    let mut http = common.http.any_broker();
+    let started =
+        http.post("/cluster/decommission", &json!({ "id": broker, "cancel": cancel })).await?;
+    if *no_wait || *cancel {
+        return common.output.done(&started);
+    }
+    let (mut shown, mut polls) = (String::new(), 0);
+    loop {
+        let progress = match fetch_status(&mut http).await {
+            Err(error) if login::is_login_error(&error) => return Err(error),
+            Err(error) => format!(
+                "{error:#}. The cluster continues; if only broker {broker} is named, add another to --brokers"
+            ),
+            Ok((_, view)) => {
+                let Some(member) = view.brokers.iter().find(|it| it.id == *broker) else { break };
+                polls = if member.decommissioning { 0 } else { polls + 1 };
+                if polls == POLLS_UNTIL_CANCELLED {
+                    bail!("the decommissioning of broker {broker} was cancelled");
+                }
+                describe_progress(&view, *broker)
+            }
+        };
+        if progress != shown {
+            anstream::eprintln!("{progress}");
+            shown = progress;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    common
+        .output
+        .done(&format!("broker {broker} is decommissioned, and its --data-dir is no longer needed"))
+}
+
+fn describe_progress(view: &ClusterView, broker: u64) -> String {
+    let held: Vec<_> = view.groups.iter().filter(|group| group.voters.contains(&broker)).collect();
+    let moving: Vec<_> = held.iter().filter_map(|group| group.reassignment_percent).collect();
+    let mut text = format!("replicas left on broker {broker}: {}", held.len());
+    if let Some(percent) =
+        moving.iter().map(|it| usize::from(*it)).sum::<usize>().checked_div(moving.len())
+    {
+        text += &format!(", of which {} are being copied ({percent} %)", moving.len());
+    }
+    match held.iter().filter(|group| group.leader.is_none()).count() {
+        0 => text,
+        count => format!("{text}; {count} wait for a leader"),
+    }
+}

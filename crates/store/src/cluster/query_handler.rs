@@ -1,0 +1,161 @@
+//! Serves brokers that have no replica of a partition: runs their queries, and checks the records that they forward.
+
+use std::sync::Arc;
+
+use aklight_common::PartitionId;
+use aklight_common::record::RecordBatch;
+use bytes::Bytes;
+use tokio::time::{Instant, timeout};
+
+use crate::StoreError;
+use crate::partition::query::{PAGE_BYTES, PartitionQuery, QueryError, QueryResponse};
+use crate::partition::remote_cache::SequencesQuery;
+use crate::partition::retained::{RETAIN_HEADER, retained_bytes};
+use crate::partition::{ForwardCheck, PRODUCE_TIMEOUT, Partition, Partitions};
+use crate::peer_message::{seal, verify_checksum, with_checksum};
+use crate::read::backup::BackupQuery;
+use crate::read::barrier::{SHORT_READ_TIMEOUT, confirm_replicas};
+use crate::read::lag::CountQuery;
+use crate::read::queries::{
+    BarrierQuery, BatchesQuery, LossQuery, OffsetForTimeQuery, RecordsQuery, ReleaseRetainedQuery,
+    RetainedQuery, TimeRangeQuery, TopicsQuery,
+};
+use crate::replication::{MESSAGE_BYTES_MAX, PeerError};
+use crate::series::limits::SeriesLimiter;
+use crate::series::queries::{
+    DaysQuery, LabelTextsQuery, RecentSamplesQuery, SampleAtQuery, SelectQuery, StoredSeriesQuery,
+};
+
+/// Handles a request of the kind `Query`.
+pub(super) async fn serve_query(
+    partitions: &Partitions,
+    request: Bytes,
+) -> Result<Bytes, PeerError> {
+    let request = verify_checksum(request).map_err(PeerError::refused)?;
+    let ((name, ends), query): ((&str, Vec<(u32, u64)>), _) =
+        postcard::take_from_bytes(&request).map_err(PeerError::refused)?;
+    macro_rules! dispatch {
+        ($($query:ty),*) => {
+            $(if name == <$query as PartitionQuery>::NAME {
+                return Box::pin(run::<$query>(partitions, &ends, query)).await;
+            })*
+        };
+    }
+    dispatch!(
+        BarrierQuery,
+        BatchesQuery,
+        RecordsQuery,
+        TopicsQuery,
+        LossQuery,
+        OffsetForTimeQuery,
+        TimeRangeQuery
+    );
+    dispatch!(RetainedQuery, ReleaseRetainedQuery, SequencesQuery, CountQuery, BackupQuery);
+    dispatch!(
+        DaysQuery,
+        LabelTextsQuery,
+        SelectQuery,
+        RecentSamplesQuery,
+        SampleAtQuery,
+        StoredSeriesQuery
+    );
+    Err(PeerError::Refused(format!("this release does not know the query {name}")))
+}
+
+/// Runs a query on the partitions in `ends`, each of which must have reached its offset or else catch up.
+async fn run<Q: PartitionQuery>(
+    partitions: &Partitions,
+    ends: &[(u32, u64)],
+    query: &[u8],
+) -> Result<Bytes, PeerError> {
+    let query: Q = postcard::from_bytes(query).map_err(PeerError::refused)?;
+    let mut replicas = Vec::new();
+    for (id, end) in ends {
+        // A new replica leads before the table of streams shows it as complete.
+        let leading = || partitions.replica(PartitionId(*id)).filter(|it| it.group().is_leader());
+        replicas.push(
+            partitions.local(PartitionId(*id)).or_else(leading).map(|it| (it.end().0 < *end, it)),
+        );
+    }
+    let lagging =
+        replicas.iter().flatten().filter(|(is_lagging, _)| *is_lagging).map(|(_, it)| it).collect();
+    let mut confirmed =
+        confirm_replicas(lagging, Instant::now() + SHORT_READ_TIMEOUT).await.into_iter();
+    let mut out = with_checksum(256);
+    for replica in &replicas {
+        let result = async {
+            let missing = || StoreError::Unavailable("a broker has no complete replica".to_owned());
+            let (is_lagging, replica) = replica.as_ref().ok_or_else(missing)?;
+            if *is_lagging {
+                confirmed.next().transpose()?;
+            }
+            let output = query.run(replica).await?;
+            Ok::<_, StoreError>((replica.state(), output))
+        };
+        let response: QueryResponse<Q::Output> = result.await.map_err(QueryError::from);
+        let mut encoded = postcard::to_allocvec(&response).map_err(PeerError::refused)?;
+        if out.len() + encoded.len() > MESSAGE_BYTES_MAX {
+            let error = QueryError::Refused(
+                "the result of a partition is too large: select fewer topics".to_owned(),
+            );
+            encoded = postcard::to_allocvec(&QueryResponse::<()>::Err(error))
+                .map_err(PeerError::refused)?;
+        }
+        out.extend_from_slice(&encoded);
+        if out.len() >= PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(seal(out))
+}
+
+/// Returns the check of the records that another broker forwards. A broker with a replica has made it already.
+pub(super) fn forward_check(
+    partitions: Arc<Partitions>,
+    limiter: Arc<SeriesLimiter>,
+    id: PartitionId,
+    has_replica: bool,
+) -> ForwardCheck {
+    Box::new(move |batch| {
+        let replica = partitions.replica(id).filter(|_| !has_replica);
+        let checked = replica.as_ref().map_or(Ok(()), |replica| {
+            limiter.check_forwarded(replica, batch)?;
+            check_quotas(&partitions, replica, batch)
+        });
+        Box::pin(async move {
+            if let Some(replica) = replica.filter(|it| it.series().is_lagging()) {
+                let waited =
+                    timeout(PRODUCE_TIMEOUT / 2, replica.series().wait_for_capacity()).await;
+                waited.map_err(|_| "the series store lags behind the log".to_owned())?;
+            }
+            checked
+        })
+    })
+}
+
+fn check_quotas(
+    partitions: &Partitions,
+    replica: &Partition,
+    batch: &RecordBatch,
+) -> Result<(), String> {
+    let records = || batch.records().map_while(Result::ok);
+    if replica.topics.is_full() && records().any(|record| !replica.topics.contains(record.topic)) {
+        return Err(format!(
+            "partition {} has reached its limit of {} topics",
+            replica.id,
+            replica.topics.total()
+        ));
+    }
+    let is_growing = |record: aklight_common::record::Record<'_>| {
+        record.attributes.header(RETAIN_HEADER).is_some()
+            && retained_bytes(&record)
+                > replica.retained().get(record.topic).map_or(0, |entry| entry.bytes)
+    };
+    let may_retain = memchr::memmem::find(&batch.bytes, RETAIN_HEADER.as_bytes()).is_some();
+    if may_retain && partitions.retained_quota().1 == 0 && records().any(is_growing) {
+        return Err(
+            "retained messages have used up their quota on the partition's leader".to_owned()
+        );
+    }
+    Ok(())
+}

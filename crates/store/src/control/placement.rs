@@ -1,0 +1,163 @@
+//! Assigns the replicas of partitions to brokers. The leader of the metadata compares the assignments with the plan of
+//! `streams/placement.rs` and writes the differences, which the leaders of the partitions carry out.
+//!
+//! A cluster begins without assignments, and so with every partition on every broker. It gets them when it has more than
+//! three brokers, or a stream has a replication factor.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::{BrokerId, PartitionId};
+use tokio::time::{sleep, timeout};
+
+use super::quorum::check_quorum_without;
+use super::raise_format_version;
+use crate::metadata::{FORMAT_PLACEMENT, MetadataCommand};
+use crate::replication::GroupId;
+use crate::streams::{
+    Liveness, NEW_PARTITIONS_MAX, PlacementBroker, PlacementBrokers, PlacementPlanner,
+    REPLICAS_DEFAULT, Stream, StreamChange, StreamDefinition,
+};
+use crate::{Store, StoreError};
+
+/// The longest and the shortest time between two plans. A change of the table of streams ends the wait.
+const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(200);
+
+/// Returns the members of the cluster, as this broker sees them.
+pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
+    let (state, heartbeats) = (store.metadata.state(), store.failure_detector.heartbeats());
+    let members = state.brokers().into_iter().filter(|(_, info)| !info.incarnation.is_empty());
+    let describe = |(id, info): (BrokerId, crate::metadata::BrokerInfo)| {
+        let liveness = match store.failure_detector.dead_for(id) {
+            None => Liveness::Alive,
+            Some(time) if time < store.rebuild_delay => Liveness::Dead,
+            Some(_) => Liveness::Lost,
+        };
+        let bytes = match heartbeats.get(&id) {
+            Some((last, _)) => last.status.groups.iter().map(|group| group.bytes).sum(),
+            None => store.partitions.all().iter().map(|partition| partition.bytes()).sum(),
+        };
+        (
+            id.0,
+            PlacementBroker {
+                rack: info.rack,
+                liveness,
+                is_decommissioning: state.is_decommissioning(id),
+                bytes,
+            },
+        )
+    };
+    members.map(describe).collect()
+}
+
+/// Returns the number of members that are not being decommissioned.
+pub fn available_brokers(store: &Store) -> usize {
+    let state = store.metadata.state();
+    state.members().into_iter().filter(|id| !state.is_decommissioning(BrokerId(*id))).count()
+}
+
+/// Returns the first voters of new partitions of a stream with their addresses, and the replicas of each partition.
+pub fn place_partitions(
+    store: &Store,
+    stream: &Stream,
+    count: u32,
+) -> (Vec<(u64, String)>, Vec<Vec<u64>>) {
+    let (state, streams, brokers) =
+        (store.metadata.state(), store.partitions.streams(), placement_brokers(store));
+    let mut voters: Vec<_> =
+        store.metadata.group().voters().into_iter().filter(|id| !store.is_removed(*id)).collect();
+    let mut replicas = Vec::new();
+    if state.format_version() >= FORMAT_PLACEMENT
+        && !stream.is_on_all_brokers()
+        && !brokers.is_empty()
+    {
+        let mut planner = PlacementPlanner::new(&streams, &brokers);
+        // The table refuses a higher number.
+        replicas.extend((0..count.min(NEW_PARTITIONS_MAX)).map(|_| planner.place(stream)));
+        voters = brokers
+            .keys()
+            .filter(|id| replicas.iter().any(|it| it.contains(id)))
+            .copied()
+            .map(BrokerId)
+            .collect();
+    }
+    let infos = state.brokers();
+    let address = |id| infos.get(&id).map(|info| info.peer.clone()).unwrap_or_default();
+    (voters.into_iter().map(|id| (id.0, address(id))).collect(), replicas)
+}
+
+/// Returns the change that creates a stream.
+pub fn creation(store: &Store, stream: Stream, partitions: u32) -> StreamChange {
+    let (members, replicas) = place_partitions(store, &stream, partitions);
+    StreamChange::Create(Box::new(StreamDefinition { stream, partitions, members, replicas }))
+}
+
+/// Keeps the assignments up to date while this broker leads the metadata.
+pub async fn run_placement(store: Arc<Store>) {
+    let mut changes = store.partitions.watch_streams();
+    loop {
+        if store.metadata.group().is_leader()
+            && let Err(error) = update_assignments(&store).await
+        {
+            tracing::debug!(%error, "the replicas are not assigned yet");
+        }
+        sleep(PLAN_INTERVAL_MIN).await;
+        let _ = timeout(PLAN_INTERVAL - PLAN_INTERVAL_MIN, changes.changed()).await;
+    }
+}
+
+async fn update_assignments(store: &Store) -> Result<(), StoreError> {
+    if store.metadata.state().members().len() > REPLICAS_DEFAULT
+        || store.partitions.has_object_store()
+    {
+        raise_format_version(store, FORMAT_PLACEMENT).await?;
+    }
+    if store.metadata.state().format_version() < FORMAT_PLACEMENT {
+        return Ok(());
+    }
+    let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
+    let groups = store.failure_detector.groups().into_iter().filter(|it| it.is_leader);
+    let led: BTreeMap<_, _> = groups
+        .filter_map(|status| match GroupId::from_number(status.group) {
+            GroupId::Partition(id) => Some((id, status)),
+            GroupId::Metadata => None,
+        })
+        .collect();
+    let (mut planner, members) =
+        (PlacementPlanner::new(&streams, &brokers), Vec::from_iter(brokers.keys().copied()));
+    let unassigned = |(id, _): (&PartitionId, _)| {
+        let stream = streams
+            .for_partition(*id)
+            .filter(|it| !it.is_on_all_brokers() && streams.assignment(*id).is_none())?;
+        Some((id.0, planner.assign(stream, members.clone())))
+    };
+    let assigned: BTreeMap<_, _> = led.iter().filter_map(unassigned).collect();
+    if !assigned.is_empty() && !members.is_empty() {
+        return Ok(store
+            .metadata
+            .write(&MetadataCommand::Stream(StreamChange::Assign(assigned)))
+            .await?);
+    }
+    let planned = planner.plan(&led.iter().map(|(id, status)| (*id, status.bytes)).collect());
+    if !planned.is_empty() {
+        let targets = planned.into_iter().map(|(id, target)| (id.0, target)).collect();
+        let change = StreamChange::Reassign { version: streams.version(), targets };
+        return Ok(store.metadata.write(&MetadataCommand::Stream(change)).await?);
+    }
+    for (id, _) in brokers.iter().filter(|(_, it)| it.is_decommissioning) {
+        let is_drained = streams.assignments().all(|(.., it)| !it.holders.contains_key(id));
+        if is_drained
+            && check_quorum_without(store, BrokerId(*id)).await.is_ok()
+            && store.metadata.state().is_decommissioning(BrokerId(*id))
+        {
+            store.metadata.write(&MetadataCommand::RemoveBroker { broker: *id }).await?;
+            store.events.warn(
+                "control",
+                format!("broker {id} is decommissioned, and removed from the cluster"),
+            );
+        }
+    }
+    Ok(())
+}

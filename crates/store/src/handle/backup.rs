@@ -1,0 +1,32 @@
+//! Serves the parts of a backup of the cluster.
+
+use aklight_auth::Permission;
+use aklight_common::{PartitionId, Pattern};
+use bytes::Bytes;
+
+use super::StoreHandle;
+use crate::backup::BackupRequest;
+use crate::error::StoreError;
+use crate::read::barrier::READ_TIMEOUT;
+
+impl StoreHandle {
+    /// Returns a part of a backup, for [`crate::backup::copy_cluster`].
+    ///
+    /// # Errors
+    /// When the principal is not an administrator, or the part cannot be read now.
+    pub async fn read_backup(
+        &self,
+        BackupRequest { part }: BackupRequest,
+    ) -> Result<Bytes, StoreError> {
+        let action = "back up the cluster";
+        self.principal
+            .authorize(action, "admin #", |acl| acl.has(Permission::Admin, &Pattern::all()))?;
+        if let Some((id, query)) = part {
+            return Ok(self.store.partitions.find(PartitionId(id))?.query(&query).await?.0);
+        }
+        self.audit(action);
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        let checkpoint = crate::run_blocking(|| self.store.metadata.group().backup_checkpoint());
+        checkpoint.map(Bytes::from).map_err(|error| StoreError::Internal(error.to_string()))
+    }
+}

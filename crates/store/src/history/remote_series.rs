@@ -1,0 +1,93 @@
+//! What the ingestion of samples needs from partitions of which this broker has no replica.
+//!
+//! A request is decoded twice in that case. The first pass collects its series, which are then looked up with one query
+//! for each partition.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use aklight_common::PartitionId;
+use aklight_common::partitioner::djb2;
+use aklight_common::series;
+use aklight_tsdb::Samples;
+use foldhash::HashMap;
+use futures_util::future::try_join_all;
+
+use crate::StoreError;
+use crate::partition::{PartitionProxy, Partitions};
+use crate::series::limits::RemoteUsage;
+use crate::series::queries::StoredSeriesQuery;
+
+/// The series of a request that are stored on other brokers.
+#[derive(Default)]
+pub struct RemoteSeries {
+    queries: BTreeMap<PartitionId, (Arc<PartitionProxy>, StoredSeriesQuery)>,
+    /// Whether each series is active, and its samples at the times of the request, by its encoded labels.
+    pub(super) stored: HashMap<String, (bool, Vec<Samples>)>,
+    pub(super) usage: HashMap<String, RemoteUsage>,
+}
+
+/// Returns the partitions on other brokers to which the records with this topic and key have gone at any time. Without a
+/// key, that is all partitions of the topic.
+fn remote_partitions(
+    partitions: &Partitions,
+    topic: &str,
+    key: Option<&str>,
+) -> Vec<Arc<PartitionProxy>> {
+    let streams = partitions.streams();
+    let mut found = partitions.select(streams.for_topic(topic).related_partitions());
+    let has_key = |id, key: &str| {
+        streams
+            .for_partition(id)
+            .is_some_and(|it| it.partitions_for(djb2(key.as_bytes()).into()).any(|it| it == id))
+    };
+    found.retain(|proxy| !proxy.is_local() && key.is_none_or(|key| has_key(proxy.id, key)));
+    found
+}
+
+impl RemoteSeries {
+    /// Adds a source, and returns its partitions.
+    pub(super) fn add_source(&mut self, partitions: &Partitions, topic: &str) -> Vec<PartitionId> {
+        let proxies = remote_partitions(partitions, topic, series::source(topic));
+        for proxy in &proxies {
+            let entry = self
+                .queries
+                .entry(proxy.id)
+                .or_insert_with(|| (proxy.clone(), StoredSeriesQuery::default()));
+            entry.1.topics.push(topic.to_owned());
+        }
+        proxies.iter().map(|proxy| proxy.id).collect()
+    }
+
+    pub(super) fn add_series(&mut self, partitions: &[PartitionId], key: &str, times: (i64, i64)) {
+        for id in partitions {
+            self.queries
+                .get_mut(id)
+                .into_iter()
+                .for_each(|(_, query)| query.series.push((key.to_owned(), times)));
+        }
+    }
+
+    /// Looks up the series that were added.
+    ///
+    /// # Errors
+    /// When a partition cannot be reached.
+    pub async fn fetch(&mut self) -> Result<(), StoreError> {
+        let queries = std::mem::take(&mut self.queries);
+        let results =
+            try_join_all(queries.values().map(|(proxy, query)| proxy.query(query))).await?;
+        for ((_, query), result) in queries.into_values().zip(results) {
+            for ((key, _), (is_active, samples)) in query.series.into_iter().zip(result.series) {
+                let entry = self.stored.entry(key).or_default();
+                entry.0 |= is_active;
+                entry.1.extend(Some(Samples::from(samples)).filter(|it| !it.times.is_empty()));
+            }
+            for (topic, active) in query.topics.into_iter().zip(result.active_by_topic) {
+                let usage = self.usage.entry(topic).or_default();
+                usage.source_active += active;
+                usage.broker_active = usage.broker_active.max(result.broker_active);
+            }
+        }
+        Ok(())
+    }
+}

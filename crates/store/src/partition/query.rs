@@ -1,0 +1,275 @@
+//! Runs a read on a replica of a partition, wherever that is.
+//!
+//! ```text
+//! request  = checksum postcard(name, [(partition, minimum end)], query)
+//! response = checksum postcard(result)*        one for each partition, or only for the first ones
+//! ```
+//!
+//! A replica that has not reached the minimum end catches up with its leader first. So a client never sees an older state
+//! than in its previous read, whichever replicas respond. Permissions are checked by the broker that sends the query.
+//!
+//! The encoding does not name fields. So the types of a query never change; a new form gets a new name.
+//!
+//! Invariant: the result of a partition is complete, or it is an error.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::{BrokerId, Offset};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::{Partition, PartitionProxy, PartitionState};
+use crate::peer_message::{seal, verify_checksum, with_checksum};
+use crate::replication::{GroupId, PeerError, RpcKind};
+use crate::{LogGap, StoreError};
+
+/// How long a query looks for a replica that responds. It allows for an election.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The backoff after all replicas of a partition have failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a broker waits for a response, unless the query has its own limit.
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A response gets no further partition when it has this size in bytes. A query with a larger result returns it in pages.
+pub const PAGE_BYTES: usize = 16 << 20;
+
+/// A read that any complete replica can serve.
+pub trait PartitionQuery: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// Identifies the query between brokers.
+    const NAME: &'static str;
+
+    /// Whether the replica first applies everything that is committed.
+    const IS_LINEARIZABLE: bool = false;
+
+    type Output: Serialize + DeserializeOwned + Send;
+
+    /// Returns how long the query may take at another broker.
+    fn timeout(&self) -> Duration {
+        RPC_TIMEOUT
+    }
+
+    fn run(
+        &self,
+        replica: &Arc<Partition>,
+    ) -> impl Future<Output = Result<Self::Output, StoreError>> + Send;
+}
+
+/// The form in which a replica sends a [`StoreError`].
+#[derive(Serialize, Deserialize)]
+pub enum QueryError {
+    Gap(u64, String),
+    OutOfRange(String),
+    Refused(String),
+    Busy(String),
+    /// Another replica may succeed.
+    Unavailable(String),
+}
+
+/// The result for one partition.
+pub type QueryResponse<T> = Result<(PartitionState, T), QueryError>;
+
+impl From<StoreError> for QueryError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Gap(gap) => Self::Gap(gap.resume.0, gap.text),
+            StoreError::OutOfRange(text) => Self::OutOfRange(text),
+            StoreError::Refused(text) => Self::Refused(text),
+            StoreError::Busy(text) => Self::Busy(text),
+            error => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl From<QueryError> for StoreError {
+    fn from(error: QueryError) -> Self {
+        match error {
+            QueryError::Gap(resume, text) => Self::Gap(LogGap { resume: Offset(resume), text }),
+            QueryError::OutOfRange(text) => Self::OutOfRange(text),
+            QueryError::Refused(text) => Self::Refused(text),
+            QueryError::Busy(text) => Self::Busy(text),
+            QueryError::Unavailable(text) => Self::Unavailable(text),
+        }
+    }
+}
+
+/// Bytes that are encoded at once. A `Vec<u8>` would be encoded byte by byte.
+#[derive(Default)]
+pub struct ByteString(pub Bytes);
+
+impl Serialize for ByteString {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for ByteString {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(|bytes| Self(Bytes::copy_from_slice(bytes)))
+    }
+}
+
+impl PartitionProxy {
+    /// Runs a query on the local replica, or else on that of another broker.
+    ///
+    /// # Errors
+    /// `Unavailable` if no replica responds in time, and the errors of the query.
+    pub async fn query<Q: PartitionQuery>(
+        self: &Arc<Self>,
+        query: &Q,
+    ) -> Result<Q::Output, StoreError> {
+        match self.local() {
+            Some(local) => query.run(&local).await,
+            None => Box::pin(query_remote(std::slice::from_ref(self), query, RETRY_TIMEOUT))
+                .await
+                .swap_remove(0),
+        }
+    }
+
+    /// Whether the partition's stream was deleted.
+    pub fn is_deleted(&self) -> bool {
+        self.context.streams.borrow().is_deleted(self.id)
+    }
+}
+
+/// Runs a query on each partition, with one request to each broker. The partitions of streams that are deleted in the
+/// meantime are left out.
+///
+/// # Errors
+/// The first error of [`PartitionProxy::query`].
+pub async fn query_all<Q: PartitionQuery>(
+    proxies: Vec<Arc<PartitionProxy>>,
+    query: &Q,
+) -> Result<Vec<(Arc<PartitionProxy>, Q::Output)>, StoreError> {
+    let (mut results, mut remote) = (Vec::new(), Vec::new());
+    for proxy in proxies {
+        match proxy.local() {
+            Some(local) => results.push((proxy, query.run(&local).await)),
+            None => remote.push(proxy),
+        }
+    }
+    if !remote.is_empty() {
+        let outputs = Box::pin(query_remote(&remote, query, RETRY_TIMEOUT)).await;
+        results.extend(remote.into_iter().zip(outputs));
+        results.sort_by_key(|(proxy, _)| proxy.id);
+    }
+    results.retain(|(proxy, result)| result.is_ok() || !proxy.is_deleted());
+    results.into_iter().map(|(proxy, result)| Ok((proxy, result?))).collect()
+}
+
+/// Runs a query on other brokers, and returns a result for each partition. No attempt begins after `wait`.
+pub async fn query_remote<Q: PartitionQuery>(
+    proxies: &[Arc<PartitionProxy>],
+    query: &Q,
+    wait: Duration,
+) -> Vec<Result<Q::Output, StoreError>> {
+    let deadline = Instant::now() + wait;
+    let mut results: Vec<Result<Q::Output, QueryError>> = proxies
+        .iter()
+        .map(|_| Err(QueryError::Unavailable("no other broker has a replica".to_owned())))
+        .collect();
+    // The index of each partition that has no result yet, and the number of its failed attempts.
+    let mut pending: Vec<_> = (0..proxies.len()).map(|index| (index, 0)).collect();
+    while !pending.is_empty() {
+        let (mut requests, mut has_tried_all) = (BTreeMap::<_, Vec<_>>::new(), false);
+        for (index, failures) in std::mem::take(&mut pending) {
+            let proxy = &proxies[index];
+            let candidates = proxy.leader_hint.candidates();
+            match (proxy.local(), candidates.get(failures % candidates.len().max(1))) {
+                // A reassignment has made this broker a replica.
+                (Some(local), _) => results[index] = run_local(&local, query, deadline).await,
+                (None, Some(broker)) => {
+                    has_tried_all |= failures > 0 && failures % candidates.len() == 0;
+                    requests.entry(*broker).or_default().push((index, failures));
+                }
+                (None, None) => {}
+            }
+        }
+        if has_tried_all {
+            sleep(RETRY_INTERVAL).await;
+        }
+        let calls = requests.iter().map(|(broker, attempts)| {
+            call(*broker, attempts.iter().map(|(index, _)| &*proxies[*index]).collect(), query)
+        });
+        for (responses, (broker, attempts)) in join_all(calls).await.into_iter().zip(&requests) {
+            let mut responses = responses.map(Vec::into_iter);
+            for &(index, failures) in attempts {
+                let response = match &mut responses {
+                    Ok(responses) => responses.next(),
+                    Err(error) => {
+                        Some(Err(QueryError::Unavailable(format!("broker {broker} {error}"))))
+                    }
+                };
+                let Some(response) = response else {
+                    pending.push((index, failures));
+                    continue;
+                };
+                if matches!(response, Err(QueryError::Unavailable(_))) && Instant::now() < deadline
+                {
+                    pending.push((index, failures + 1));
+                }
+                results[index] = response.map(|(state, output)| {
+                    if proxies[index].observe(state) {
+                        proxies[index].context.notify_readers();
+                    }
+                    output
+                });
+            }
+        }
+    }
+    let explain = |error, proxy: &PartitionProxy| match error {
+        QueryError::Unavailable(reason) => StoreError::Unavailable(format!(
+            "partition {} cannot be read now ({reason}): try again, or see `aklight cluster`",
+            proxy.id
+        )),
+        error => error.into(),
+    };
+    results
+        .into_iter()
+        .zip(proxies)
+        .map(|(result, proxy)| result.map_err(|error| explain(error, proxy)))
+        .collect()
+}
+
+async fn run_local<Q: PartitionQuery>(
+    local: &Arc<Partition>,
+    query: &Q,
+    deadline: Instant,
+) -> Result<Q::Output, QueryError> {
+    let barrier = local.group().barrier(deadline.saturating_duration_since(Instant::now())).await;
+    barrier.map_err(|error| QueryError::Unavailable(error.to_string()))?;
+    Ok(query.run(local).await?)
+}
+
+/// Sends one request. Returns the responses for at least the first partition.
+async fn call<Q: PartitionQuery>(
+    broker: BrokerId,
+    proxies: Vec<&PartitionProxy>,
+    query: &Q,
+) -> Result<Vec<QueryResponse<Q::Output>>, PeerError> {
+    let end_min =
+        |proxy: &PartitionProxy| if Q::IS_LINEARIZABLE { u64::MAX } else { proxy.end().0 };
+    let partitions: Vec<_> = proxies.iter().map(|proxy| (proxy.id.0, end_min(proxy))).collect();
+    let mut request = with_checksum(256);
+    request.extend_from_slice(
+        &postcard::to_allocvec(&(Q::NAME, partitions, query)).map_err(PeerError::refused)?,
+    );
+    let peers = &proxies[0].context.peers;
+    let response = peers
+        .call(broker, GroupId::Metadata, RpcKind::Query, seal(request), query.timeout())
+        .await?;
+    let response = verify_checksum(response).map_err(PeerError::refused)?;
+    let (mut rest, mut responses) = (&response[..], Vec::new());
+    while responses.is_empty() || !rest.is_empty() {
+        let (next, after) = postcard::take_from_bytes(rest).map_err(PeerError::refused)?;
+        responses.push(next);
+        rest = after;
+    }
+    Ok(responses)
+}

@@ -1,0 +1,63 @@
+//! The replicated record of what a partition has in the object store. `retention/tiering.rs` changes it.
+
+use aklight_common::RaftIndex;
+use serde::{Deserialize, Serialize};
+
+use crate::base::StoredFile;
+
+/// A verified object with all records of some consecutive log entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoteSegment {
+    pub file: StoredFile,
+    pub first_index: u64,
+    pub last_index: u64,
+}
+
+/// A change of a [`RemoteLog`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RemoteLogChange {
+    Add(RemoteSegment),
+    /// Ends the use of the segments with these first offsets, and of the blocks up to this day.
+    Delete {
+        segments: Vec<u64>,
+        last_day: Option<i64>,
+    },
+}
+
+/// The committed uploads of a partition.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoteLog {
+    /// The segments that are not deleted, in the order of their offsets.
+    pub segments: Vec<RemoteSegment>,
+    /// The log start offset is at least this, because an object that ends here is deleted.
+    pub start: u64,
+    /// The entry after the last one that has been uploaded.
+    pub next_index: u64,
+    /// The objects with the blocks of this day and of earlier days are deleted. Days count from the Unix epoch.
+    pub last_deleted_day: Option<i64>,
+    /// The entry with the last change. A snapshot has the current state, and is followed by older entries.
+    applied_index: u64,
+}
+
+impl RemoteLog {
+    pub(super) fn apply(&mut self, index: RaftIndex, change: RemoteLogChange) {
+        if index.0 <= self.applied_index {
+            return;
+        }
+        self.applied_index = index.0;
+        match change {
+            // An upload is repeated if its commit times out. The second object is then left to be deleted.
+            RemoteLogChange::Add(segment) if segment.first_index < self.next_index => {}
+            RemoteLogChange::Add(segment) => {
+                self.next_index = segment.last_index + 1;
+                self.segments.push(segment);
+            }
+            RemoteLogChange::Delete { segments, last_day } => {
+                let deleted = self.segments.extract_if(.., |it| segments.contains(&it.file.first));
+                self.start = deleted.map(|it| it.file.end).fold(self.start, u64::max);
+                self.last_deleted_day = self.last_deleted_day.max(last_day);
+            }
+        }
+    }
+}

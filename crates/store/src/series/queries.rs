@@ -1,0 +1,285 @@
+//! The reads of a series store for a broker that has no replica of its partition (see `partition/query.rs`).
+//!
+//! A matcher can be any function, so a selection takes two queries: the first returns the values of the labels, and the
+//! second names those that match.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use aklight_common::{Offset, Pattern};
+use aklight_tsdb::{
+    LabelMatcher, Samples, SelectRange, SeriesExporter, SeriesSet, Tsdb, TsdbError,
+};
+use serde::{Deserialize, Serialize};
+
+use super::decode::{SampleDecoder, SampleKeys};
+use super::{catch_up, read_records};
+use crate::StoreError;
+use crate::blocking::run_cancellable;
+use crate::partition::Partition;
+use crate::partition::query::{ByteString, PAGE_BYTES, PartitionQuery};
+use crate::partition::series::is_sample_topic;
+use crate::read::reader;
+
+/// How long a query may take. It is the timeout of the client's whole query.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A query of a series store that has appended all committed records.
+pub trait SeriesQuery: Clone + Serialize + for<'a> Deserialize<'a> + Send + Sync + 'static {
+    const NAME: &'static str;
+    type Output: Serialize + for<'a> Deserialize<'a> + Send + 'static;
+
+    /// Runs the query. It blocks.
+    fn read(
+        &self,
+        replica: &Partition,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Self::Output, StoreError>;
+}
+
+impl<Q: SeriesQuery> PartitionQuery for Q {
+    const NAME: &'static str = Q::NAME;
+    type Output = Q::Output;
+
+    fn timeout(&self) -> Duration {
+        TIMEOUT
+    }
+
+    async fn run(&self, replica: &Arc<Partition>) -> Result<Q::Output, StoreError> {
+        let (query, replica) = (self.clone(), replica.clone());
+        let permit = replica.series().shared.remote_queries.clone().acquire_owned().await;
+        run_cancellable(move |cancelled| {
+            let (_permit, is_cancelled) = (permit, || cancelled.is_cancelled());
+            if !catch_up(&replica, &is_cancelled)? {
+                return Err(StoreError::Unavailable("the query was cancelled".to_owned()));
+            }
+            query.read(&replica, &is_cancelled)
+        })
+        .await?
+    }
+}
+
+/// Returns the days that may have samples.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct DaysQuery;
+
+impl SeriesQuery for DaysQuery {
+    const NAME: &'static str = "days";
+    type Output = BTreeSet<i64>;
+
+    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<Self::Output, StoreError> {
+        Ok(replica.series().tsdb.days())
+    }
+}
+
+/// Returns for each label its values that begin with a prefix. Without a label, returns the names of all labels.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct LabelTextsQuery {
+    pub labels: Vec<(Option<String>, String)>,
+    pub times: RangeInclusive<i64>,
+}
+
+impl SeriesQuery for LabelTextsQuery {
+    const NAME: &'static str = "label_texts";
+    type Output = Vec<BTreeSet<String>>;
+
+    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<Self::Output, StoreError> {
+        let texts = |(name, prefix): &(Option<String>, String)| {
+            let mut texts = BTreeSet::new();
+            replica.series().tsdb.label_texts(
+                name.as_deref(),
+                self.times.clone(),
+                &mut |text| {
+                    if text.starts_with(prefix) && !texts.contains(text) {
+                        texts.insert(text.to_owned());
+                    }
+                },
+            )?;
+            Ok(texts)
+        };
+        self.labels.iter().map(texts).collect()
+    }
+}
+
+/// Returns a page of the matching series in the order of their labels, and the labels after which the next page begins.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SelectQuery {
+    /// The name of each label, and its accepted values. An empty value stands for a missing label.
+    pub matchers: Vec<(String, BTreeSet<String>)>,
+    pub times: RangeInclusive<i64>,
+    pub is_last_only: bool,
+    pub bytes_max: usize,
+    pub after: String,
+}
+
+impl SeriesQuery for SelectQuery {
+    const NAME: &'static str = "select";
+    type Output = (ByteString, Option<String>);
+
+    fn read(
+        &self,
+        replica: &Partition,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Self::Output, StoreError> {
+        let predicates: Vec<_> =
+            self.matchers.iter().map(|(_, values)| |value: &str| values.contains(value)).collect();
+        let matchers = self.matchers.iter().zip(&predicates).map(|((name, values), predicate)| {
+            match values.first() {
+                Some(value) if values.len() == 1 => LabelMatcher::equals(name, value),
+                _ => LabelMatcher::satisfies(name, "", predicate),
+            }
+        });
+        let range = SelectRange { times: self.times.clone(), is_last_only: self.is_last_only };
+        let mut set = SeriesSet::new(range.clone(), self.bytes_max);
+        replica.series().tsdb.select(&matchers.collect::<Vec<_>>(), &mut set, is_cancelled)?;
+        let (mut selected, mut exporter) = (set.into_series(), SeriesExporter::default());
+        selected.retain(|series| *series.labels.encoded() > *self.after);
+        selected.sort_unstable_by(|one, other| one.labels.encoded().cmp(other.labels.encoded()));
+        for series in &selected {
+            exporter.add(series, &range)?;
+            if exporter.bytes() >= PAGE_BYTES || is_cancelled() {
+                return Ok((
+                    ByteString(exporter.finish().into()),
+                    Some(series.labels.encoded().to_owned()),
+                ));
+            }
+        }
+        Ok((ByteString(exporter.finish().into()), None))
+    }
+}
+
+/// Returns the series and the time of each sample in a range that the records from an offset on have added to the store.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct RecentSamplesQuery {
+    pub from: u64,
+    pub pattern: Pattern,
+    pub times: RangeInclusive<i64>,
+    pub bytes_max: usize,
+}
+
+impl SeriesQuery for RecentSamplesQuery {
+    const NAME: &'static str = "recent_samples";
+    type Output = foldhash::HashMap<String, Vec<i64>>;
+
+    fn read(
+        &self,
+        replica: &Partition,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Self::Output, StoreError> {
+        let (mut found, bytes) = (Self::Output::default(), std::cell::Cell::new(0));
+        let mut sink = SampleKeys(|key: &str, ms| {
+            if self.times.contains(&ms) {
+                if !found.contains_key(key) {
+                    bytes.update(|bytes| bytes + size_of::<(String, Vec<i64>)>() + key.len());
+                    found.insert(key.to_owned(), Vec::new());
+                }
+                bytes.update(|bytes| bytes + 2 * size_of::<i64>());
+                found.get_mut(key).into_iter().for_each(|times| times.push(ms));
+            }
+        });
+        let mut decoder = SampleDecoder::new(&mut sink);
+        let has_series = Pattern::new("metrics/series/#")
+            .is_ok_and(|it| it.intersection(&self.pattern).is_some());
+        let offsets =
+            Offset(self.from)..Offset(replica.series().tsdb.next_offset()).min(replica.end());
+        let read = read_records(replica, offsets, |offsets, batches| {
+            for record in batches
+                .iter()
+                .flat_map(|batch| reader::filtered_records(batch, offsets.start, is_sample_topic))
+            {
+                let (_, record) = record?;
+                if has_series || self.pattern.matches(record.topic) {
+                    decoder.decode(&record);
+                }
+            }
+            match bytes.get() > self.bytes_max || is_cancelled() {
+                true => Err(StoreError::Refused(
+                    "too many samples have arrived since the query began: run it again".to_owned(),
+                )),
+                false => Ok(true),
+            }
+        });
+        read.map_err(|error| match error {
+            StoreError::Gap(gap) => StoreError::OutOfRange(format!(
+                "retention has deleted records since the query began ({gap})"
+            )),
+            error => error,
+        })?;
+        Ok(found)
+    }
+}
+
+/// Returns the value of the series with these encoded labels at a time, if it has one.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SampleAtQuery(pub String, pub i64);
+
+impl SeriesQuery for SampleAtQuery {
+    const NAME: &'static str = "sample_at";
+    type Output = Option<f64>;
+
+    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<Option<f64>, StoreError> {
+        Ok(replica.series().tsdb.samples(&self.0, self.1..=self.1)?.values.pop())
+    }
+}
+
+/// Returns what the ingestion of samples must know about some series and sources.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct StoredSeriesQuery {
+    /// The encoded labels of each series, and the first and the last time of its new samples.
+    pub series: Vec<(String, (i64, i64))>,
+    pub topics: Vec<String>,
+}
+
+/// The result of a [`StoredSeriesQuery`].
+#[derive(Serialize, Deserialize)]
+pub struct StoredSeries {
+    /// For each series: whether it is active, and its samples in the range.
+    pub series: Vec<(bool, StoredSamples)>,
+    /// The number of active series of each topic, and of the whole broker.
+    pub active_by_topic: Vec<usize>,
+    pub broker_active: usize,
+}
+
+/// The fields of [`Samples`].
+#[derive(Default, Serialize, Deserialize)]
+pub struct StoredSamples(Vec<i64>, Vec<f64>, Vec<Arc<[u8]>>);
+
+impl From<StoredSamples> for Samples {
+    fn from(StoredSamples(times, values, objects): StoredSamples) -> Self {
+        Self { times, values, objects }
+    }
+}
+
+impl SeriesQuery for StoredSeriesQuery {
+    const NAME: &'static str = "stored_series";
+    type Output = StoredSeries;
+
+    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<StoredSeries, StoreError> {
+        let tsdb: &Tsdb = &replica.series().tsdb;
+        let untracked_until_ms = tsdb.untracked_until_ms();
+        let find = |(key, (first_ms, last_ms)): &(String, (i64, i64))| {
+            let newest_ms = tsdb.newest_ms(key);
+            let may_have = *first_ms <= newest_ms.unwrap_or_default().max(untracked_until_ms);
+            // A sample that cannot be compared is stored again, which changes nothing.
+            let samples: Result<_, TsdbError> = if may_have {
+                tsdb.samples(key, *first_ms..=*last_ms)
+            } else {
+                Ok(Samples::default())
+            };
+            let Samples { times, values, objects } = samples.unwrap_or_default();
+            (newest_ms.is_some(), StoredSamples(times, values, objects))
+        };
+        Ok(StoredSeries {
+            series: self.series.iter().map(find).collect(),
+            active_by_topic: self
+                .topics
+                .iter()
+                .map(|topic| tsdb.active_series([&**topic].into_iter()))
+                .collect(),
+            broker_active: replica.series().shared.active_series.load(Ordering::Relaxed),
+        })
+    }
+}
