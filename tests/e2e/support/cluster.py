@@ -7,7 +7,7 @@ import re
 
 from support.network import Connection, free_port, http
 from support.processes import run
-from support.wait import wait_for
+from support.wait import TIMEOUT, wait_for
 
 
 def new_secret(path):
@@ -27,27 +27,28 @@ class Broker:
 
     def __init__(self, cluster, node_id):
         self.cluster, self.id, self.process = cluster, node_id, None
+        self.host, self.prefix = cluster.network.add_host(node_id) if cluster.network else ("127.0.0.1", [])
         self.port, self.http_port, self.peer_port, self.kafka_port, self.mqtt_port = (free_port() for _ in range(5))
-        self.address, self.url = f"127.0.0.1:{self.port}", f"http://127.0.0.1:{self.http_port}"
+        self.address, self.url = f"{self.host}:{self.port}", f"http://{self.host}:{self.http_port}"
+        self.peer = f"{node_id}@{self.host}:{self.peer_port}"
         self.data_dir = cluster.directory / f"broker{node_id}"
 
     def start(self, *flags, command=None, **options):
         """Starts the process without waiting. `command` replaces `aklight broker`; `options` are those of `Process`."""
         cluster = self.cluster
         flags = [f"--node-id={self.id}", f"--data-dir={self.data_dir}", *cluster.flags, *flags]
-        flags += [f"--listen={self.address}", f"--listen-http=127.0.0.1:{self.http_port}"]
+        flags += [f"--listen={self.address}", f"--listen-http={self.host}:{self.http_port}"]
         if len(cluster.brokers) > 1:
-            peers = ",".join(f"{broker.id}@127.0.0.1:{broker.peer_port}" for broker in cluster)
-            flags += [f"--listen-peer=127.0.0.1:{self.peer_port}", f"--peers={peers}"]
+            flags += [f"--listen-peer={self.host}:{self.peer_port}", f"--peers={cluster.peers}"]
         # These are the spellings that the previous release, which the upgrade test starts, also accepts.
         if cluster.has_auth:
             flags += ["--closed", f"--cluster-secret-file={cluster.secret_file}"]
         if cluster.has_kafka:
-            flags.append(f"--kafka-listen=127.0.0.1:{self.kafka_port}")
+            flags.append(f"--kafka-listen={self.host}:{self.kafka_port}")
         if cluster.has_mqtt:
-            flags.append(f"--mqtt-listen=127.0.0.1:{self.mqtt_port}")
+            flags.append(f"--mqtt-listen={self.host}:{self.mqtt_port}")
         command = command or [cluster.program, "broker"]
-        self.process = cluster.processes.start(f"broker{self.id}", *command, *flags, **options)
+        self.process = cluster.processes.start(f"broker{self.id}", *self.prefix, *command, *flags, **options)
 
     def stop(self):
         """Sends SIGTERM, and returns the exit status."""
@@ -56,9 +57,9 @@ class Broker:
     def kill(self):
         self.process.kill()
 
-    def connect(self):
+    def connect(self, timeout=TIMEOUT):
         """Opens a line-protocol connection, as `root` if the cluster requires authentication."""
-        return Connection(self.port, self.cluster.key)
+        return Connection(self.port, self.cluster.key, self.host, timeout)
 
     def request(self, line):
         """Sends one line on a new connection, and returns the first line of the response."""
@@ -84,16 +85,27 @@ class Cluster:
     """`size` brokers of `program` (an `aklight`) with `flags`. `cluster[1]` is the first; iteration yields all.
 
     `processes` owns them, and its directory holds their data. With `auth`, clients need a key, and `key` is `root`'s.
+    With a `network` (see `support.namespaces`), each broker has a host of its own.
     """
 
-    def __init__(self, processes, program, size=1, *flags, auth=False, kafka=False, mqtt=False):
+    def __init__(self, processes, program, size=1, *flags, auth=False, kafka=False, mqtt=False, network=None):
         self.processes, self.directory, self.program, self.flags = processes, processes.directory, program, flags
-        self.has_auth, self.has_kafka, self.has_mqtt = auth, kafka, mqtt
+        self.has_auth, self.has_kafka, self.has_mqtt, self.network = auth, kafka, mqtt, network
         self.secret_file = self.directory / "cluster.secret"
         self.key = new_secret(self.secret_file) if auth else None
         self.brokers = {node_id: Broker(self, node_id) for node_id in range(1, size + 1)}
-        self.addresses = ",".join(broker.address for broker in self)
-        self.kafka_addresses = ",".join(f"127.0.0.1:{broker.kafka_port}" for broker in self)
+
+    @property
+    def addresses(self):
+        return ",".join(broker.address for broker in self)
+
+    @property
+    def kafka_addresses(self):
+        return ",".join(f"{broker.host}:{broker.kafka_port}" for broker in self)
+
+    @property
+    def peers(self):
+        return ",".join(broker.peer for broker in self)
 
     def __getitem__(self, node_id):
         return self.brokers[node_id]
@@ -124,8 +136,31 @@ class Cluster:
 
     def admin(self, *arguments, **options):
         """Runs an `aklight` command that logs in with the cluster secret, such as `keys` or `users`."""
-        login = [f"--cluster-secret-file={self.secret_file}", f"--http=127.0.0.1:{self[1].http_port}"]
-        return run(self.program, *arguments, *login, **options)
+        login = [f"--cluster-secret-file={self.secret_file}"] if self.has_auth else []
+        addresses = ",".join(f"{broker.host}:{broker.http_port}" for broker in self)
+        return run(self.program, *arguments, *login, f"--http={addresses}", **options)
+
+    def add(self, node_id, *flags):
+        """Adds a broker to the running cluster, and starts it without waiting."""
+        broker = Broker(self, node_id)
+        wait_for(lambda: self.admin("cluster", "add", broker.peer), what=f"broker {node_id} is added")
+        self.brokers[node_id] = broker
+        broker.start(*flags)
+        return broker
+
+    def wait_until_balanced(self, timeout=TIMEOUT):
+        """Waits until no replica is missing or moving, and all brokers have about as many. Returns `GET /cluster`."""
+
+        def balanced_view():
+            view = next(iter(self)).http("/cluster").json()
+            placed = [group for group in view["groups"] if group.get("stream") not in (None, "default", "state")]
+            assert not [g for g in view["groups"] if not g["leader"] or g["under_replicated"] or "target_replicas" in g]
+            counts = [sum(broker.id in group["voters"] for group in placed) for broker in self]
+            assert sum(counts) == sum(len(group["voters"]) for group in placed), placed
+            assert max(counts) - min(counts) <= 1 and (len(counts) <= 3 or min(counts) < len(placed)), counts
+            return view
+
+        return wait_for(balanced_view, timeout, what="the replicas are balanced")
 
     def add_key(self, name, *flags):
         """Creates a key with the flags of `aklight keys add`, and returns it."""

@@ -81,7 +81,7 @@ class ClusterProject(Project):
 
     def __init__(self, compose, directory, name, *overrides, env=None):
         super().__init__(compose, directory, name, "docker-compose.yml", *overrides, env=env)
-        self.key = None
+        self.key = self.network = None
         self.brokers = [Broker(self, node_id) for node_id in (1, 2, 3)]
 
     def start(self, *services):

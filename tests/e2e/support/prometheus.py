@@ -108,11 +108,11 @@ def encode_labels(labels):
     )
 
 
-def remote_write(url, series, key=None):
+def remote_write(url, series, key=None, **options):
     """Sends pairs of labels and samples (milliseconds, value), and returns the response."""
     parts = [encode_labels(labels) + b"".join(_sample(*sample) for sample in samples) for labels, samples in series]
     body = snappy.compress(b"".join(encode_field(1, part) for part in parts))
-    return http(f"{url}/api/v1/write", body, headers=PROTOBUF, key=key)
+    return http(f"{url}/api/v1/write", body, headers=PROTOBUF, key=key, **options)
 
 
 def remote_write_2(url, series):
