@@ -109,6 +109,8 @@ ENTRYPOINT ["aklight"]
 FROM runtime AS aklight
 # `aklight job run` reads the job's file where the command runs.
 COPY examples/word-count/word-count.toml examples/word-count/
+# For the init containers of deploy/helm.
+COPY deploy/docker/jobs-keys /usr/local/bin/aklight-jobs-keys
 ENV AKLIGHT_DIR=/app/data AKLIGHT_LISTEN=0.0.0.0:7000 AKLIGHT_LISTEN_HTTP=0.0.0.0:7070
 VOLUME /app/data
 EXPOSE 7000 7070

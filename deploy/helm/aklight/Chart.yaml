@@ -1,0 +1,7 @@
+apiVersion: v2
+name: aklight
+description: Live metrics, history, alerts and messaging in one program
+type: application
+version: 0.1.0
+# The label apps.kubernetes.io/pod-index exists from this release on.
+kubeVersion: ">=1.28.0-0"

@@ -1,0 +1,120 @@
+{{- $labels := include "aklight.labels" (list . "broker") }}
+# Gives each broker a name. Brokers must find each other before they are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-brokers
+  labels: {{- $labels | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- $labels | nindent 4 }}
+  ports: [{ name: peer, port: 7090 }]
+---
+# Any ready broker serves any client.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  selector: {{- $labels | nindent 4 }}
+  ports:
+    - { name: line, port: 7000 }
+    - { name: http, port: 7070 }
+    - { name: kafka, port: 9092 }
+    - { name: mqtt, port: 1883 }
+---
+# Two brokers that stop together could have two of the three replicas of a partition.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}-broker
+  labels: {{- $labels | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}-broker
+  labels: {{- $labels | nindent 4 }}
+spec:
+  serviceName: {{ .Release.Name }}-brokers
+  replicas: {{ len .Values.brokers.ids }}
+  # No broker is ready until a majority runs.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+    spec:
+      {{- include "aklight.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
+      topologySpreadConstraints:
+        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+        - topologyKey: {{ . }}
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- $labels | nindent 14 }}
+        {{- end }}
+      containers:
+        - name: broker
+          image: {{ .Values.image | quote }}
+          {{- include "aklight.container" . | nindent 10 }}
+          command:
+            - bash
+            - -c
+            - ids=({{ range .Values.brokers.ids }} {{ int . }}{{ end }} ); exec aklight broker --node-id="${ids[POD_INDEX]}"
+          {{- include "aklight.settings" .Values.brokers | nindent 10 }}
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - name: POD_INDEX
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+            # It is empty unless the cluster copies the node's zone to its pods.
+            - name: AKLIGHT_RACK
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+            - { name: AKLIGHT_ADVERTISE, value: "$(POD_NAME).{{ include "aklight.domain" . }}" }
+            - { name: AKLIGHT_PEERS, value: {{ include "aklight.peers" . | quote }} }
+            - { name: AKLIGHT_DATA_DIR, value: /app/data/broker }
+            - { name: AKLIGHT_CLUSTER_SECRET_FILE, value: /app/secret/cluster.secret }
+            - { name: AKLIGHT_LISTEN_KAFKA, value: "0.0.0.0:9092" }
+            - { name: AKLIGHT_LISTEN_MQTT, value: "0.0.0.0:1883" }
+            - { name: AKLIGHT_PUBLIC_URL, value: {{ .Values.publicUrl | quote }} }
+            - name: AKLIGHT_CLI_COMMAND
+              value: kubectl exec -n {{ .Release.Namespace }} {{ .Release.Name }}-broker-0 -- aklight
+            {{- with .Values.brokers.objectStore }}
+            - { name: AKLIGHT_OBJECT_STORE, value: {{ quote . }} }
+            {{- end }}
+          ports:
+            - { name: line, containerPort: 7000 }
+            - { name: http, containerPort: 7070 }
+            - { name: peer, containerPort: 7090 }
+            - { name: kafka, containerPort: 9092 }
+            - { name: mqtt, containerPort: 1883 }
+          # /livez responds while the logs are being opened, so a long start needs no startup probe.
+          livenessProbe:
+            httpGet: { path: /livez, port: http }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # The consumer needs a broker, so a broker must not need the consumer.
+          readinessProbe:
+            httpGet: { path: "/readyz?exclude=alerting", port: http }
+            periodSeconds: 5
+            timeoutSeconds: 3
+          volumeMounts:
+            - { name: data, mountPath: /app/data }
+            - { name: secret, mountPath: /app/secret, readOnly: true }
+      volumes: {{- include "aklight.secretVolume" . | nindent 8 }}
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ .Values.brokers.storage | quote }} } }
+        {{- with .Values.brokers.storageClassName }}
+        storageClassName: {{ quote . }}
+        {{- end }}
