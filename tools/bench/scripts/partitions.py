@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures what many idle partitions cost in a cluster of three, and how fast they recover from the death of a broker.
+"""Measures what many idle partitions cost in a cluster, and how fast they recover from the death of a broker.
 
 Each partition gets one record. When the brokers are idle, the table shows for each its share of one core, its threads,
 its open files, its memory (PSS) and its disk space. Then the broker that leads most partitions is killed with SIGKILL.
@@ -116,8 +116,8 @@ async def write_to_all(brokers, lines, before=lambda: None):
     return sorted(await asyncio.wait_for(asyncio.gather(*itertools.starmap(write, clients)), TIMEOUT))
 
 
-def measure_aklight(processes, program, partitions, streams):
-    cluster = Cluster(processes, program, 3, f"--max-connections={max(partitions, 4096)}").start()
+def measure_aklight(processes, program, brokers, partitions, streams):
+    cluster = Cluster(processes, program, brokers, f"--max-connections={max(partitions, 4096)}").start()
     started = time.monotonic()
     lines = create_streams(cluster[1], partitions, streams)
     print(f"{partitions} partitions in {streams} streams were created in {time.monotonic() - started:.1f} s")
@@ -170,6 +170,7 @@ def measure_nats(processes, program, streams):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--brokers", type=int, default=3)
     parser.add_argument("--partitions", type=int, default=1000)
     parser.add_argument("--streams", type=int, help="how many streams share the partitions (default: one for each)")
     parser.add_argument("--programs", type=Path, default=ROOT / "target/release", metavar="DIR")
@@ -182,7 +183,7 @@ def main():
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
-        measure_aklight(processes, options.programs / "aklight", options.partitions, streams)
+        measure_aklight(processes, options.programs / "aklight", options.brokers, options.partitions, streams)
     if options.nats:
         with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
             measure_nats(processes, options.nats, options.partitions)
