@@ -94,9 +94,12 @@ impl LeaderTracker {
     }
 
     pub(super) fn role(&mut self) -> Role {
-        if self.replicas.has_changed().unwrap_or_default() {
-            self.replica = self.replicas.borrow_and_update().clone();
+        // `Receiver::has_changed` would miss the last value once the proxy is dropped.
+        let current = self.replicas.borrow_and_update();
+        if current.has_changed() {
+            self.replica.clone_from(&current);
         }
+        drop(current);
         match self.replica.as_mut().map(|it| *it.roles.borrow_and_update()) {
             Some(role) if !self.uses_hint() || matches!(role, Role::Leader(_)) => role,
             _ => {
@@ -124,5 +127,28 @@ impl LeaderTracker {
             Ok(()) = self.hints.changed(), if uses_hint => {}
             else => std::future::pending().await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn the_last_change_of_a_dropped_proxy_is_reported_once() {
+        let (proxy, replicas) = watch::channel(None);
+        let hint = LeaderHint::new(
+            PartitionId(0),
+            BrokerId(1),
+            watch::channel(Arc::new(StreamTable::new(1))).1,
+        );
+        let mut tracker = LeaderTracker::new(replicas, Arc::new(hint));
+        proxy.send_replace(None);
+        drop(proxy);
+        assert!(tracker.changed().now_or_never().is_some());
+        tracker.role();
+        assert!(tracker.changed().now_or_never().is_none());
     }
 }
