@@ -26,6 +26,9 @@ use crate::streams::StreamTable;
 /// The backoff after a replica could not be opened or deleted.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long the deletion of a replica that has moved waits for the newest metadata.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// What a new partition of a stream without limits accepts on a full disk, until retention sets its quota.
 const FIRST_QUOTA_BYTES: u64 = 64 << 10;
 
@@ -168,8 +171,20 @@ impl NodeContext {
         let dir = data_dir.clone();
         let mut deleted = spawn_blocking_io(move || dir.partition_dirs()).await?;
         deleted.retain(|id| is_revoked(*id));
+        // This table may be outdated. If the partition has come back since, its leader may already count on the replica.
+        // The replica is closed by now, so it cannot have taken part in a reassignment that is newer than the barrier.
+        let mut confirmed = Ok(());
+        if !deleted.iter().all(|id| streams.is_deleted(*id)) {
+            confirmed =
+                partitions.metadata_group.barrier(BARRIER_TIMEOUT).await.map_err(io::Error::other);
+            let current = partitions.streams();
+            deleted.retain(|id| {
+                streams.is_deleted(*id)
+                    || confirmed.is_ok() && current.is_revoked(*id, self.config.broker)
+            });
+        }
         if deleted.is_empty() {
-            return Ok(());
+            return confirmed;
         }
         // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a full
         // disk the logs of deleted streams are deleted regardless, to free space.
@@ -187,6 +202,7 @@ impl NodeContext {
             })
         })
         .await
+        .and(confirmed)
     }
 
     async fn close_replica(&self, partitions: &Partitions, partition: Arc<Partition>) {
