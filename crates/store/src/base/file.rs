@@ -319,15 +319,20 @@ impl BaseFile {
         self.blocks_from(from).any(|block| block.last_time_us >= time_us)
     }
 
-    pub(super) fn offset_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
-        let block = self.blocks_from(from).find(|block| block.last_time_us >= time_us)?;
+    pub(super) fn offset_at_time(
+        &self,
+        from: Offset,
+        time_us: u64,
+    ) -> Result<Option<Offset>, BaseReadError> {
+        let Some(block) = self.blocks_from(from).find(|block| block.last_time_us >= time_us) else {
+            return Ok(None);
+        };
         let first = from.max(Offset(block.first));
-        // If the block cannot be read, its start is returned, so that the reader notices the error.
-        let batches = self.read(first, Offset(block.end), 1).unwrap_or_default();
+        let batches = self.read(first, Offset(block.end), 1)?;
         let mut records =
             batches.iter().flat_map(|it| (it.header.base_offset.0..).zip(it.records()));
         let found = records.find(|(_, record)| record.is_ok_and(|it| it.time_us >= time_us));
-        Some(found.map_or(first, |(offset, _)| Offset(offset)))
+        Ok(Some(found.map_or(first, |(offset, _)| Offset(offset))))
     }
 }
 
@@ -635,7 +640,7 @@ mod tests {
             let expected = written.iter().copied().filter(|it| (from..to).contains(&it.0));
             assert_eq!(read(&file, Offset(from), Offset(to)), (expected.collect(), 0));
         }
-        assert_eq!(file.offset_at_time(Offset(0), 1000 + 2011), Some(Offset(2013)));
+        assert_eq!(file.offset_at_time(Offset(0), 1000 + 2011).expect("read"), Some(Offset(2013)));
     }
 
     #[test]

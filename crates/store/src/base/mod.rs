@@ -139,9 +139,13 @@ impl PartitionBase {
 
     /// Returns the offset of the first record at or after `from` whose timestamp is at least `time_us`, or else the end
     /// of the base.
-    pub fn offset_at_time(&self, from: Offset, time_us: u64) -> Offset {
-        let found = self.files_from(from).find_map(|file| file.offset_at_time(from, time_us));
-        found.unwrap_or(self.end())
+    ///
+    /// # Errors
+    /// When the block with that record cannot be read.
+    pub fn offset_at_time(&self, from: Offset, time_us: u64) -> Result<Offset, BaseReadError> {
+        let found =
+            self.files_from(from).find_map(|file| file.offset_at_time(from, time_us).transpose());
+        found.unwrap_or(Ok(self.end()))
     }
 
     /// Returns the summary of a topic in the last file that has it.

@@ -77,21 +77,40 @@ fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
 }
 
 /// Returns the offset of the first record that was received at or after `time_us`, or else the partition's end.
-pub fn offset_for_time(partition: &Partition, time_us: u64) -> Offset {
+///
+/// # Errors
+/// When the records at that time cannot be read now.
+pub fn offset_for_time(partition: &Partition, time_us: u64) -> Result<Offset, StoreError> {
     let (times, end) = (IngestTimes::new(partition), partition.end());
-    let first = times.ranges().iter().find_map(|range| {
-        let offset = offset_at_time(partition, range.from, time_us);
-        (offset < range.end && range.ingest_max_us >= time_us).then_some(offset)
-    });
-    first.map_or(end, |offset| offset.max(partition.start()).min(end))
+    for range in times.ranges().iter().filter(|range| range.ingest_max_us >= time_us) {
+        let offset = offset_at_time(partition, range.from, time_us)?;
+        if offset < range.end {
+            return Ok(offset.max(partition.start()).min(end));
+        }
+    }
+    Ok(end)
 }
 
 /// Like [`aklight_log::Log::offset_at_time`], but searches the base too.
-pub fn offset_at_time(partition: &Partition, from: Offset, time_us: u64) -> Offset {
+///
+/// # Errors
+/// As for [`offset_for_time`].
+pub fn offset_at_time(
+    partition: &Partition,
+    from: Offset,
+    time_us: u64,
+) -> Result<Offset, StoreError> {
     // The log is searched first, because the base is extended before the log is purged.
     let (in_log, base) = (partition.log.offset_at_time(from, time_us), partition.base());
-    let in_base = base.offset_at_time(from, time_us);
-    if in_base < base.end() { in_base } else { in_log.max(base.end()) }
+    let in_base = match base
+        .offset_at_time(from, time_us)
+        .map_err(|error| reader::base_error(partition, &error))
+    {
+        // The last of the lost records is returned, so that the reader notices the gap.
+        Err(StoreError::Gap(gap)) => Offset(gap.resume.0 - 1),
+        found => found?,
+    };
+    Ok(if in_base < base.end() { in_base } else { in_log.max(base.end()) })
 }
 
 /// Calls `sink`, in order, with each record that has a topic in `names` and was received within `time_range`
@@ -132,7 +151,7 @@ fn scan_monotonic_range(
     let selected = |topic: &str| names.contains(topic.as_bytes());
     let end = partition.end().min(range.end);
     let mut search = partition.log.topic_search(&selected);
-    let start = offset_at_time(partition, range.from, time_range.start);
+    let start = offset_at_time(partition, range.from, time_range.start)?;
     let mut next = start.max(partition.start());
     let mut read_ahead = ReadAheadSize::default();
     while next < end {

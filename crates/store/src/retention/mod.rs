@@ -237,7 +237,8 @@ impl PartitionSchedule {
         let oldest_us = partition.now_us().saturating_sub(age_us);
         let in_object = partition.base().object_at_time(partition.start(), oldest_us);
         let overdue_end = in_object
-            .unwrap_or_else(|| offset_at_time(partition, partition.start(), oldest_us))
+            .or_else(|| offset_at_time(partition, partition.start(), oldest_us).ok())
+            .unwrap_or_default()
             .min(partition.end());
         let current = (overdue_end > partition.start()).then_some((overdue_end, now));
         let grace = Duration::from_micros(age_us / GRACE_DIVISOR).min(GRACE_MAX);
@@ -264,6 +265,7 @@ impl PartitionSchedule {
         }
         let older_than = |ms: u64| {
             offset_for_time(partition, partition.now_us().saturating_sub(ms.saturating_mul(1000)))
+                .unwrap_or_default()
         };
         let end = self.previous_end.min(older_than(policy.compaction_lag_ms_min));
         // Compaction reads the whole base, so it waits until there is as much new data. Records that are too young
