@@ -61,7 +61,7 @@ pub struct GroupConfig {
     pub is_only_replica: bool,
     /// See [`RaftGroup::floor`].
     pub floor: Option<(u64, u64)>,
-    /// Whether the replica is the result of a reassignment, and so receives the existing entries at a limited rate.
+    /// Whether the replica is added to an existing partition, and so receives the existing entries at a limited rate.
     pub is_throttled: bool,
 }
 
@@ -157,7 +157,8 @@ impl RaftGroup {
         let state = StateMachineAdapter::open(state_machine, log.clone())
             .map_err(|e| failed("cannot be opened", e))?;
         let terms = Arc::new(TermValidator::default());
-        let mut store = LogStore::new(log.clone(), state.clone(), terms.clone(), is_only_replica);
+        let mut store =
+            LogStore::new(peers.me(), log.clone(), state.clone(), terms.clone(), is_only_replica);
         store.finish_install().await.map_err(|e| failed("cannot be recovered", e))?;
         let is_initial_leader = match bootstrap {
             BootstrapMode::Members(members) => {
@@ -288,6 +289,7 @@ impl RaftGroup {
 
     fn log_store(&self) -> LogStore {
         LogStore::new(
+            self.peers.me(),
             self.log.clone(),
             self.state.clone(),
             self.terms.clone(),

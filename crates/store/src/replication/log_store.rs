@@ -2,7 +2,7 @@
 //!
 //! openraft appends, truncates, purges and saves votes through this file. The log's writer executes all
 //! four in the order in which they were requested, because Raft's safety depends on that order. An append returns at
-//! once and its entries can be read from memory; its callback runs after the fsync.
+//! once, unless a follower's disk is fast, and its entries can be read from memory; its callback runs after the fsync.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -10,7 +10,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use aklight_common::{RaftIndex, Term};
+use aklight_common::{BrokerId, RaftIndex, Term};
 use aklight_log::{Log, ReadError};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{BasicNode, OptionalSend};
@@ -34,16 +34,22 @@ pub(super) struct LogStore {
     terms: Arc<TermValidator>,
     /// See [`super::GroupConfig::is_only_replica`].
     is_only_replica: bool,
+    me: BrokerId,
+    /// Whether the last saved vote is for another broker.
+    is_follower: bool,
 }
 
 impl LogStore {
     pub(super) fn new(
+        me: BrokerId,
         log: Log,
         state: StateMachineAdapter,
         terms: Arc<TermValidator>,
         is_only_replica: bool,
     ) -> Self {
-        Self { log, state, terms, is_only_replica }
+        let vote = log.read_vote().and_then(|bytes| codec::decode_vote(&bytes).ok());
+        let is_follower = vote.is_some_and(|vote| vote.leader_id.voted_for != me.0);
+        Self { log, state, terms, is_only_replica, me, is_follower }
     }
 
     /// Whether no other broker has a replica. Checking the membership is not enough, because a broker that starts
@@ -190,6 +196,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.terms.observe(vote);
+        self.is_follower = vote.leader_id.voted_for != self.me.0;
         let (done, finished) = completion();
         self.log.save_vote(codec::encode_vote(vote), done);
         finished.await
@@ -219,7 +226,12 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         let batches =
             entries.into_iter().map(codec::entry_to_batch).collect::<io::Result<Vec<_>>>()?;
         let done: aklight_log::DoneCallback = Box::new(move |result| callback.io_completed(result));
-        self.log.append(batches, done).map_err(io::Error::other)
+        // A leader sends the entries only after this call, so it must not wait for its disk here.
+        let appended = match self.is_follower {
+            true => self.log.append_inline(batches, done),
+            false => self.log.append(batches, done),
+        };
+        appended.map_err(io::Error::other)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {

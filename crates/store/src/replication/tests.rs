@@ -64,7 +64,11 @@ impl StoreBuilder<RaftTypes, LogStore, StateMachineAdapter, tempfile::TempDir>
         let log = empty_log(dir.path());
         let state =
             StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
-        Ok((dir, LogStore::new(log, state.clone(), Arc::default(), true), state))
+        Ok((
+            dir,
+            LogStore::new(aklight_common::BrokerId(1), log, state.clone(), Arc::default(), true),
+            state,
+        ))
     }
 }
 
@@ -413,9 +417,15 @@ async fn a_corrupt_entry_is_skipped_only_by_a_broker_without_peers() {
     // There is no checkpoint, so the state machine does not know yet who has replicas.
     let log = open_log(&disk);
     let state = StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
-    let mut store = LogStore::new(log.clone(), state.clone(), Arc::default(), true);
+    let mut store = LogStore::new(
+        aklight_common::BrokerId(1),
+        log.clone(),
+        state.clone(),
+        Arc::default(),
+        true,
+    );
     assert_eq!(store.try_get_log_entries(0..3).await.expect("it is skipped").len(), 3);
-    let mut store = LogStore::new(log, state, Arc::default(), false);
+    let mut store = LogStore::new(aklight_common::BrokerId(1), log, state, Arc::default(), false);
     let refused = store.try_get_log_entries(0..3).await.expect_err("it must be repaired");
     assert!(refused.to_string().contains("corrupt"), "{refused}");
 }
