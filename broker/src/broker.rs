@@ -53,9 +53,9 @@ use crate::{peer, runtime};
 const RESERVED_FDS: u64 = 256;
 
 /// The number of files that a partition keeps open, without its sealed segments.
-const PARTITION_FDS: u64 = 5;
+const PARTITION_FDS: u64 = 3;
 
-/// At most `1 / PARTITION_FDS_DIVISOR` of the limit on open files is reserved for partitions that do not exist yet. Few
+/// By default, at most `1 / PARTITION_FDS_DIVISOR` of the limit on open files is reserved for partitions that do not exist yet. Few
 /// clusters have thousands, and a low limit must still leave room for clients.
 const PARTITION_FDS_DIVISOR: u64 = 3;
 
@@ -92,6 +92,11 @@ pub enum StartError {
     /// The object store is configured wrongly.
     #[error("--object-store cannot be used: {0}")]
     ObjectStore(io::Error),
+    /// The limit on open files, which is the second number, is below the first one.
+    #[error(
+        "--max-replicas needs more than {0} open files, and the system allows {1}: lower it, or raise `ulimit -Hn`"
+    )]
+    OpenFiles(u64, u64),
     /// The node (the store with its replication) does not start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -120,7 +125,11 @@ impl Broker {
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
         // The limit is raised first, because the node opens the files of all partitions.
-        let fd_limit = raise_fd_limit();
+        let (fd_limit, replicas_max) = (raise_fd_limit(), config.replicas_max.map(u64::from));
+        let required_fds = replicas_max.map_or(0, |it| it * PARTITION_FDS + RESERVED_FDS);
+        if required_fds >= fd_limit {
+            return Err(StartError::OpenFiles(required_fds, fd_limit));
+        }
         let listener = listen("--listen", config.listen)?;
         let http_listener = listen("--listen-http", config.listen_http)?;
         let peer_listener =
@@ -207,11 +216,11 @@ impl Broker {
         let reserved = RESERVED_FDS
             + http::CONNECTIONS_MAX as u64
             + segments * partitions as u64
-            + reserve_partition_fds(fd_limit, node.store(), &events);
+            + reserve_partition_fds(fd_limit, replicas_max, node.store(), &events);
         let connections_max = fit_connections_to_fd_limit(
             limits.connections_max,
             protocols.protocol_count(),
-            (fd_limit, reserved),
+            (fd_limit, reserved, required_fds),
             &events,
         );
         let needed = (connections_max * protocols.protocol_count()) as u64 + reserved;
@@ -476,15 +485,20 @@ fn raise_fd_limit() -> u64 {
 
 /// Returns the number of file descriptors that clients must leave to the open partitions and to future ones, and limits
 /// the partitions to that number.
-fn reserve_partition_fds(fd_limit: u64, store: &aklight_store::Store, events: &EventLog) -> u64 {
+fn reserve_partition_fds(
+    fd_limit: u64,
+    configured: Option<u64>,
+    store: &aklight_store::Store,
+    events: &EventLog,
+) -> u64 {
     let partitions_max = u64::from(aklight_store::PARTITIONS_MAX);
-    let affordable = fd_limit / PARTITION_FDS_DIVISOR / PARTITION_FDS;
+    let affordable = configured.unwrap_or(fd_limit / PARTITION_FDS_DIVISOR / PARTITION_FDS);
     let partitions = affordable.min(partitions_max).max(store.open_partitions() as u64);
     store.set_partitions_max(partitions as usize);
-    if partitions < partitions_max {
+    if partitions < partitions_max && configured.is_none() {
         events.info(
             "limits",
-            format!("the system allows {fd_limit} open files, of which this broker reserves enough for {partitions} partitions: raise `ulimit -Hn` before you create more"),
+            format!("the system allows {fd_limit} open files, of which this broker reserves enough for {partitions} replicas of partitions: raise `ulimit -Hn` or set --max-replicas before you create more"),
         );
     }
     partitions * PARTITION_FDS
@@ -495,16 +509,17 @@ fn reserve_partition_fds(fd_limit: u64, store: &aklight_store::Store, events: &E
 fn fit_connections_to_fd_limit(
     connections: usize,
     protocols: usize,
-    (soft, reserved): (u64, u64),
+    (soft, reserved, required): (u64, u64, u64),
     events: &EventLog,
 ) -> usize {
     if (connections * protocols) as u64 + reserved <= soft {
         return connections;
     }
     // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
-    // most half of the limit on open files is reserved for it.
-    let allowed =
-        usize::try_from(soft - reserved.min(soft / 2)).map_or(1, |files| files / protocols).max(1);
+    // most half of the limit on open files is reserved for it, unless the configuration requires more.
+    let allowed = usize::try_from(soft - reserved.min(soft / 2).max(required))
+        .map_or(1, |files| files / protocols)
+        .max(1);
     events.warn(
         "limits",
         format!("the system allows {soft} open files, so this broker accepts at most {allowed} connections for each protocol instead of {connections}: raise `ulimit -n`"),

@@ -149,7 +149,7 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_REPLICA_REBUILD_DELAY", default_value = "10m", value_name = "DURATION", value_parser = parse_duration)]
     pub replica_rebuild_delay: Duration,
 
-    /// How much existing data this broker receives in a second for replicas that are moved or rebuilt
+    /// How much existing data this broker receives in a second for replicas that are moved or rebuilt; at least 2MiB
     #[arg(long, env = "AKLIGHT_REBALANCE_RATE", default_value = "64MiB", value_name = "SIZE")]
     pub rebalance_rate: ByteSize,
 
@@ -158,22 +158,18 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_OBJECT_STORE", value_name = "URL")]
     pub object_store: Option<String>,
 
-    /// With --object-store: how much each partition keeps on the local disk
-    #[arg(long, env = "AKLIGHT_LOCAL_RETENTION_SIZE", default_value = "1GiB", value_name = "SIZE")]
-    pub local_retention_size: ByteSize,
+    /// With --object-store: how much each partition keeps on the local disk [default: 1GiB]
+    #[arg(long, env = "AKLIGHT_LOCAL_RETENTION_SIZE", value_name = "SIZE")]
+    pub local_retention_size: Option<ByteSize>,
 
-    /// With --object-store: how long the samples of metrics stay on the local disk after the end of their day
-    #[arg(long, env = "AKLIGHT_LOCAL_SERIES_RETENTION", default_value = "30d", value_name = "DURATION", value_parser = parse_duration)]
-    pub local_series_retention: Duration,
+    /// With --object-store: how long the samples of metrics stay on the local disk after the end of their day [default:
+    /// 30d]
+    #[arg(long, env = "AKLIGHT_LOCAL_SERIES_RETENTION", value_name = "DURATION", value_parser = parse_duration)]
+    pub local_series_retention: Option<Duration>,
 
-    /// With --object-store: the memory for data that was read from it
-    #[arg(
-        long,
-        env = "AKLIGHT_OBJECT_STORE_CACHE_SIZE",
-        default_value = "128MiB",
-        value_name = "SIZE"
-    )]
-    pub object_store_cache_size: ByteSize,
+    /// With --object-store: the memory for data that was read from it [default: 128MiB]
+    #[arg(long, env = "AKLIGHT_OBJECT_STORE_CACHE_SIZE", value_name = "SIZE")]
+    pub object_store_cache_size: Option<ByteSize>,
 
     /// Allow `aklight debug fault` to inject faults into this broker: for demonstrations and tests
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
@@ -232,6 +228,11 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_MAX_CONNECTIONS", default_value_t = 4096, value_name = "N")]
     pub max_connections: usize,
 
+    /// Maximum number of replicas of partitions on a broker. Clients cannot use the three open files of each [default: as
+    /// many as take a third of `ulimit -Hn`]
+    #[arg(long, env = "AKLIGHT_MAX_REPLICAS", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_replicas: Option<u32>,
+
     /// Maximum memory for records that are not written to disk yet, for all connections together
     #[arg(long, env = "AKLIGHT_MAX_INFLIGHT", default_value = "256MiB", value_name = "SIZE")]
     pub max_inflight: ByteSize,
@@ -275,6 +276,7 @@ pub struct BrokerConfig {
     /// The address that other brokers connect to. `None` without `--peers`.
     pub(crate) listen_peer: Option<SocketAddr>,
     pub(crate) allow_faults: bool,
+    pub(crate) replicas_max: Option<u32>,
     pub(crate) object_store: Option<ObjectStoreUrl>,
     /// The `host` or `host:port` advertised to clients.
     pub(crate) advertise: Option<String>,
@@ -345,11 +347,17 @@ impl BrokerArgs {
             "--rack must have at most 63 ASCII characters, without spaces",
         );
         check(
-            self.local_retention_size >= ByteSize::mib(1),
+            self.object_store.as_ref().is_some_and(|it| !it.is_empty())
+                || self.local_retention_size.or(self.object_store_cache_size).is_none()
+                    && self.local_series_retention.is_none(),
+            "--local-retention-size, --local-series-retention and --object-store-cache-size need --object-store: without one, use --retention-size and --series-retention to limit the disk space",
+        );
+        check(
+            self.local_retention_size.is_none_or(|it| it >= ByteSize::mib(1)),
             "--local-retention-size must be at least 1MiB",
         );
         check(
-            self.object_store_cache_size >= ByteSize::mib(16),
+            self.object_store_cache_size.is_none_or(|it| it >= ByteSize::mib(16)),
             "--object-store-cache-size must be at least 16MiB",
         );
         check(self.fsync_interval.as_millis() > 0, "--fsync-interval must be at least 1ms");
@@ -475,9 +483,11 @@ impl BrokerArgs {
                 transfer_bytes_per_second: self.rebalance_rate.0,
             },
             tiering: TieringConfig {
-                local_bytes: self.local_retention_size.0,
-                local_series_retention: self.local_series_retention,
-                cache_bytes: self.object_store_cache_size.0,
+                local_bytes: self.local_retention_size.unwrap_or(ByteSize::gib(1)).0,
+                local_series_retention: self
+                    .local_series_retention
+                    .unwrap_or(Duration::from_hours(30 * 24)),
+                cache_bytes: self.object_store_cache_size.unwrap_or(ByteSize::mib(128)).0,
             },
         };
         BrokerConfig {
@@ -507,6 +517,7 @@ impl BrokerArgs {
             object_store: None,
             listeners: ListenerConfig::default(),
             allow_faults: self.allow_faults,
+            replicas_max: self.max_replicas,
             advertise: self.advertise.clone(),
             limits: ClientLimits {
                 line_bytes_max: to_usize(self.max_line),

@@ -92,6 +92,12 @@ impl ObjectStoreClient {
                 Arc::new(PrefixStore::new(s3, prefix.clone()))
             }
             // The directory is not created, because it may be the mount point of a file system that is missing.
+            ObjectStoreUrl::Directory(path) if !path.is_dir() => {
+                return Err(io::Error::other(format!(
+                    "there is no directory {}: create or mount it",
+                    path.display()
+                )));
+            }
             ObjectStoreUrl::Directory(path) => Arc::new(
                 LocalFileSystem::new_with_prefix(path)?
                     .with_fsync(true)

@@ -135,6 +135,28 @@ impl DoubleWriteFile {
         self.is_durable = true;
         Ok(())
     }
+
+    /// Closes the file, which has this path.
+    pub(crate) fn close(self, path: PathBuf) -> ClosedDoubleWriteFile {
+        ClosedDoubleWriteFile { path, sequence: self.sequence }
+    }
+}
+
+/// A [`DoubleWriteFile`] that is rarely written, and takes no file descriptor in between.
+pub(crate) struct ClosedDoubleWriteFile {
+    path: PathBuf,
+    sequence: u64,
+}
+
+impl ClosedDoubleWriteFile {
+    /// Writes a value durably.
+    pub(crate) fn save(&mut self, disk: &dyn Disk, value: &[u8]) -> io::Result<()> {
+        let (file, sequence) = (disk.open(&self.path)?, self.sequence);
+        let mut file = DoubleWriteFile { file, sequence, value: Vec::new(), is_durable: false };
+        file.write(value)?;
+        self.sequence = file.sequence;
+        file.sync()
+    }
 }
 
 /// Returns the temporary name under which a file is created before it is renamed.

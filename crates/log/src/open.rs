@@ -99,8 +99,8 @@ pub(crate) fn open_recovered(
     });
     let writer = LogWriter {
         queue,
-        vote,
-        purge,
+        vote: vote.close(dir.join("vote")),
+        purge: purge.close(dir.join("purged")),
         hint_file,
         hint,
         open,

@@ -42,7 +42,7 @@ pub(crate) use sync::{InFlightSync, SYNCERS};
 use crate::cache_budget::TAIL_BUDGET;
 use crate::compressed::write::StagedSegment;
 use crate::disk::write_all_at;
-use crate::double_write::DoubleWriteFile;
+use crate::double_write::{ClosedDoubleWriteFile, DoubleWriteFile};
 use crate::format::{HEADER_BYTES, encode_header};
 use crate::index_file;
 use crate::options::Fsync;
@@ -63,8 +63,8 @@ const PREALLOCATE_BYTES_MIN: u64 = 64 << 10;
 pub(crate) struct LogWriter {
     pub shared: Arc<SharedLog>,
     pub queue: OpReceiver,
-    pub vote: DoubleWriteFile,
-    pub purge: DoubleWriteFile,
+    pub vote: ClosedDoubleWriteFile,
+    pub purge: ClosedDoubleWriteFile,
     pub hint_file: DoubleWriteFile,
     pub hint: CommitHint,
     /// The segment that is written to.
@@ -229,8 +229,7 @@ impl LogWriter {
 
     fn save_vote(&mut self, vote: &[u8]) -> io::Result<()> {
         // Only the vote needs a sync here. Earlier operations are already as durable as the log's options require.
-        self.vote.write(vote)?;
-        self.vote.sync()
+        self.vote.save(&*self.shared.disk, vote)
     }
 
     /// Writes the appends that [`Self::handle_op`] has collected, syncs if the options require it, and calls the

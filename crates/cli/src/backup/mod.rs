@@ -34,7 +34,9 @@ use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Format, OutputArgs};
 use aklight_common::clock::{Clock, SystemClock};
 use anyhow::{Context, bail};
-use clap::Args;
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use indicatif::ProgressBar;
 use serde_json::json;
 
@@ -54,10 +56,8 @@ pub struct BackupArgs {
     /// The file to write, a .tar.gz; an existing file is replaced; - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Read all partitions from the running cluster at --brokers, instead of the directories in --dir. Such a backup can
-    /// be restored as a cluster of any size
-    #[arg(long)]
-    cluster: bool,
+    #[command(flatten)]
+    source: BackupSource,
     #[command(flatten)]
     data: DataDirArgs,
     #[command(flatten)]
@@ -66,9 +66,50 @@ pub struct BackupArgs {
     output: OutputArgs,
 }
 
+/// The flag `--cluster`. It refuses the flags of the other kind of backup, but not their variables, which are set for
+/// other commands too. clap's own conflicts do not make that difference.
+#[derive(Debug)]
+struct BackupSource {
+    is_cluster: bool,
+}
+
+impl FromArgMatches for BackupSource {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_cluster = matches.get_flag("cluster");
+        let is_given = |id: &&str| matches.value_source(id) == Some(ValueSource::CommandLine);
+        let conflict = match is_cluster {
+            true => {
+                is_given(&"dir").then(|| "--cluster reads from the brokers: omit --dir".to_owned())
+            }
+            false => ["brokers", "http", "context"].into_iter().find(is_given).map(|flag| {
+                format!("--{flag} needs --cluster: without it, the directories in --dir are copied")
+            }),
+        };
+        conflict.map_or(Ok(Self { is_cluster }), |text| {
+            Err(clap::Error::raw(ErrorKind::ArgumentConflict, text))
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|source| *self = source)
+    }
+}
+
+impl Args for BackupSource {
+    fn augment_args(command: Command) -> Command {
+        command.arg(Arg::new("cluster").long("cluster").action(ArgAction::SetTrue).help(
+            "Read all partitions from the running cluster at --brokers, instead of the directories in --dir. Such a backup can be restored as a cluster of any size",
+        ))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
 impl BackupArgs {
     fn pack<W: Write>(&self, writer: W) -> anyhow::Result<(BackupSummary, W)> {
-        if self.cluster {
+        if self.source.is_cluster {
             cluster::pack(&self.http, writer)
         } else {
             pack::pack(&self.data.dir, writer)
@@ -121,13 +162,14 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let BackupSummary { logs, bytes } = summary;
     // Printed to standard error, because the backup may go to standard output.
-    let source = if args.cluster { "the cluster".to_owned() } else { dir.display().to_string() };
+    let source =
+        if args.source.is_cluster { "the cluster".to_owned() } else { dir.display().to_string() };
     anstream::eprintln!("{logs} logs of {source} copied in {seconds:.1} s: {bytes} bytes");
     anstream::eprintln!(
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
     // The parts of a cluster are checked while they are read.
-    let brokers = if args.cluster { Vec::new() } else { dirs::broker_dirs(dir)? };
+    let brokers = if args.source.is_cluster { Vec::new() } else { dirs::broker_dirs(dir)? };
     let report = integrity::inspect(dir, &brokers)
         .context("the backup was written, but a restore would refuse it")?;
     if args.output.output == Format::Json {

@@ -169,8 +169,7 @@ impl LogWriter {
         };
         self.try_or_fail("purge", |writer| {
             writer.sync()?;
-            writer.purge.write(&encode_position(Some(position)))?;
-            writer.purge.sync()
+            writer.purge.save(&*writer.shared.disk, &encode_position(Some(position)))
         })?;
         if is_past_end {
             self.try_or_fail("begin a segment", |writer| writer.restart_after_purge(position))?;

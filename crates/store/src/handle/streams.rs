@@ -129,6 +129,9 @@ impl StoreHandle {
             Some(1..) if !self.has_object_store() => Err(StoreError::Refused(
                 "a local retention size needs tiered storage: start the brokers with --object-store".to_owned(),
             )),
+            Some(1..) if settings.kafka_configs.get("remote.storage.enable").is_some_and(|it| it == "false") => Err(StoreError::Refused(
+                "a local retention size needs tiered storage: remove the Kafka setting remote.storage.enable=false".to_owned(),
+            )),
             Some(_) if !validate_only => control::raise_format_version(&self.store, FORMAT_PLACEMENT).await,
             _ => Ok(()),
         }
@@ -324,6 +327,16 @@ impl StoreHandle {
             self.check_local_retention(&new, validate_only).await?;
         }
         if new.replicas != old.replicas && !stream.is_on_all_brokers() {
+            let majority =
+                new.replicas.unwrap_or_else(|| self.default_replication_factor()) / 2 + 1;
+            let required =
+                new.kafka_configs.get("min.insync.replicas").and_then(|it| it.parse().ok());
+            if required > Some(majority) {
+                let text = format!(
+                    "only {majority} of these replicas would acknowledge a record: lower the Kafka setting min.insync.replicas first"
+                );
+                return Err(StoreError::Refused(text).into());
+            }
             self.check_replication_factor(&mut new, validate_only).await?;
         }
         let action =
@@ -448,19 +461,24 @@ impl StoreHandle {
             }
             error => error,
         })?;
-        if new.next_partition() > old.next_partition() && new.partitions().count() > partitions_max
-        {
+        let brokers = match self.store.metadata.state().format_version() >= FORMAT_PLACEMENT {
+            true => self.broker_count() as usize,
+            false => 1,
+        };
+        let needed = replicas_per_broker(&new, brokers);
+        if needed > partitions_max.max(replicas_per_broker(&old, brokers)) {
             return Err(StoreError::Refused(format!(
-                "the limit on open files of broker {} suffices for {partitions_max} partitions: delete a stream, or raise `ulimit -Hn` on all brokers and restart them",
+                "each broker would have {needed} replicas, and broker {} has reserved open files for {partitions_max}: add brokers, delete a stream, or restart all brokers with a higher `ulimit -Hn` or --max-replicas",
                 self.store.broker
             )));
         }
+        let capacity = partitions_max.saturating_mul(brokers) / brokers.min(REPLICAS_DEFAULT);
         let owned = |table: &StreamTable| u64::from(table.partitions_of(account));
         let (own, used) = (owned(&old), old.partitions().count() as u64);
         let usage = QuotaUsage {
             own,
             used,
-            limit: (partitions_max as u64).min(crate::streams::PARTITIONS_MAX.into()),
+            limit: (capacity as u64).min(crate::streams::PARTITIONS_MAX.into()),
         };
         let added = owned(&new).saturating_sub(own);
         self.principal
@@ -483,4 +501,12 @@ impl StoreHandle {
         self.audit(action);
         Ok(())
     }
+}
+
+/// Returns how many replicas a broker has when they are spread evenly.
+fn replicas_per_broker(streams: &StreamTable, brokers: usize) -> usize {
+    let replicas = streams
+        .iter()
+        .map(|it| it.partition_count() as usize * it.replication_factor(brokers).min(brokers));
+    replicas.sum::<usize>().div_ceil(brokers)
 }

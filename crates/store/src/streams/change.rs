@@ -16,7 +16,7 @@ use super::{
 };
 use crate::error::StoreError;
 
-/// The maximum number of partitions of a cluster. A replica keeps five files open.
+/// The maximum number of partitions of a cluster. A replica keeps three files open.
 pub const PARTITIONS_MAX: u32 = 10_000;
 
 /// The maximum number of partitions that are created by one change.
