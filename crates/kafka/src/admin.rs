@@ -322,7 +322,8 @@ async fn alter_resource(
     let (stream, _) = own_stream(client, name).await?;
     let update = move |settings: &mut StreamSettings| {
         if !is_incremental {
-            *settings = StreamSettings::default();
+            // The replication factor is none of the settings that this request replaces.
+            *settings = StreamSettings { replicas: settings.replicas, ..StreamSettings::default() };
         }
         configs::apply(client, settings, changes)
     };

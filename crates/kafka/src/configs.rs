@@ -83,6 +83,12 @@ pub(super) fn apply(
         let text = "min.compaction.lag.ms must not exceed max.compaction.lag.ms";
         return Err(KafkaError::new(INVALID_CONFIG, text));
     }
+    let is_tiered = settings.local_retention_bytes > Some(0)
+        || settings.kafka_configs.get("remote.storage.enable").is_some_and(|it| it == "true");
+    if is_tiered && settings.cleanup.compacts() {
+        let text = "a compacted topic stays on the local disk: omit remote.storage.enable and local.retention.bytes";
+        return Err(KafkaError::new(INVALID_CONFIG, text));
+    }
     Ok(())
 }
 
