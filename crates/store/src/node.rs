@@ -453,6 +453,9 @@ impl NodeContext {
         assignment: Option<&Assignment>,
     ) -> Result<Option<RaftGroup>, NodeError> {
         let is_only_replica = self.is_only_replica(assignment);
+        let is_new_replica = id != GroupId::Metadata
+            && matches!(bootstrap, BootstrapMode::Join)
+            && log.bounds().last.is_none();
         let config = GroupConfig {
             id,
             log: log.clone(),
@@ -461,7 +464,8 @@ impl NodeContext {
             bootstrap: bootstrap.clone(),
             is_only_replica,
             floor: assignment.and_then(|it| it.floor),
-            is_throttled: assignment.is_some_and(|it| !it.replicas.contains(&self.config.broker.0)),
+            is_throttled: is_new_replica
+                || assignment.is_some_and(|it| !it.replicas.contains(&self.config.broker.0)),
         };
         match RaftGroup::start(config).await {
             Ok(group) => {

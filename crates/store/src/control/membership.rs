@@ -11,6 +11,7 @@
 //! Authorization is not done here: every request comes through the store handle, which checks permissions.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, PartitionId};
@@ -28,7 +29,10 @@ use crate::error::StoreError;
 use crate::metadata::{BrokerInfo, FORMAT_PLACEMENT, MemberStatus, MetadataCommand};
 use crate::replication::{GroupId, PeerError, RpcKind};
 use crate::store::Store;
-use crate::streams::{Assignment, Liveness, REPLICAS_DEFAULT};
+use crate::streams::{Assignment, Liveness, REPLICAS_DEFAULT, StreamTable};
+
+/// How long a new broker waits for the first assignments, which are planned once a second.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a request waits for its change to be carried out. The time is long enough for several elections. It also
 /// allows for a change that takes several steps, because the reconciler carries out one step per second.
@@ -437,8 +441,16 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
     // the metadata tries again later.
     if brokers.len() >= REPLICAS_DEFAULT
         && brokers.keys().all(|id| store.failure_detector.is_alive(*id))
+        && raise_format_version(store, FORMAT_PLACEMENT).await.is_ok()
     {
-        drop(raise_format_version(store, FORMAT_PLACEMENT).await);
+        let is_assigned = |streams: &Arc<StreamTable>| {
+            let mut placed =
+                streams.iter().filter(|it| !it.is_on_all_brokers()).flat_map(|it| it.partitions());
+            placed.all(|id| streams.assignment(id).is_some())
+        };
+        // A partition without a leader gets its assignment later, and until then a replica on every broker.
+        let _ = timeout(ASSIGNMENT_TIMEOUT, store.partitions.watch_streams().wait_for(is_assigned))
+            .await;
     }
     let command = MetadataCommand::ExpectBroker { broker: broker.0, peer: peer.to_owned() };
     store.metadata.write(&command).await?;
@@ -455,7 +467,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
         .collect();
     peer_list.push(format!("{broker}@{peer}"));
     Ok(format!(
-        "Start it now, with an empty --data-dir: aklight broker --node-id {broker} --peers {}",
+        "Start it now, with an empty --data-dir, its own --listen address, and the other settings of the cluster, such as the secret: aklight broker --node-id {broker} --peers {}",
         peer_list.join(",")
     ))
 }

@@ -55,7 +55,7 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
                 Some(assignment) if assignment.replicas.iter().all(|it| !remaining.contains(&BrokerId(*it))) => {
                     let stream = streams.for_partition(partition).map_or("", |it| &it.name);
                     Err(QuorumError::NoQuorum(format!(
-                        "broker {without} has the only replica of {id}, whose records would be lost: move it with `aklight cluster decommission {without}`, or delete the stream {stream}"
+                        "broker {without} has the only replica of {id}, whose records would be lost: run `aklight cluster decommission {without}` while that broker is up, or delete the stream {stream}"
                     )))
                 }
                 // The successors of the broker are chosen after its removal, so the other voters must suffice.

@@ -361,6 +361,7 @@ async fn change_members(
         let assignment = assignment_of(&streams, &group);
         let step = desired_members(&store, &brokers, assignment, recent).next_step(&view);
         if !brokers.contains_key(&store.broker.0)
+            || matches!(id, GroupId::Partition(id) if streams.is_deleted(id))
             || step == ReconcileStep::Wait && Instant::now() >= deadline
         {
             break;

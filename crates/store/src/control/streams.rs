@@ -116,10 +116,14 @@ pub async fn wait_until_closed(
             let closed = join_all(voters.iter().copied().map(has_closed)).await;
             let open: BTreeSet<_> =
                 voters.iter().zip(closed).filter(|it| !it.1).map(|it| *it.0).collect();
-            // A partition whose brokers are all unreachable cannot be confirmed, and gets no records from the others.
+            // Half of the brokers is no majority, but may be one of the voters during a reassignment. A partition whose
+            // brokers are all unreachable cannot be confirmed, and gets no records from the others.
             let is_closed = |voters: Vec<BrokerId>| {
-                2 * voters.iter().filter(|it| open.contains(it)).count() < voters.len()
-                    || voters.iter().all(|it| !store.failure_detector.is_alive(*it))
+                let mut open = voters.iter().filter(|it| open.contains(it));
+                let count = open.clone().count();
+                2 * count < voters.len()
+                    || (2 * count == voters.len() || count == voters.len())
+                        && open.all(|it| !store.failure_detector.is_alive(*it))
             };
             if stream.partitions().map(voters_of).all(is_closed) {
                 return Ok(());
