@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aklight_protocol::api::{BrokerView, ClusterView, RaftGroupView};
+use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, RaftGroupView};
 use bytesize::ByteSize;
 
 use crate::output::printable;
@@ -117,7 +117,13 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
                 .find(|replica| replica.broker == broker.id)
                 .map(|replica| replica.lag)
         };
-        cells.push(lag_cell(groups.iter().copied().max_by_key(lag).unwrap_or(first), broker.id));
+        let cell = lag_cell(groups.iter().copied().max_by_key(lag).unwrap_or(first), broker.id);
+        // The last known lag of a dead broker says nothing about its replica.
+        cells.push(if broker.state == BrokerState::Dead && cell != "-" {
+            "dead".to_owned()
+        } else {
+            cell
+        });
     }
     cells
 }
@@ -235,7 +241,8 @@ mod tests {
 
     #[test]
     fn tables_show_leaders_lag_and_unknown_values() {
-        let (header, rows) = groups_table(&three_brokers(Some(1), 7, 12, "dead"));
+        assert_eq!(groups_table(&three_brokers(Some(1), 7, 12, "dead")).1[0][6], "dead");
+        let (header, rows) = groups_table(&three_brokers(Some(1), 7, 12, "alive"));
         assert_eq!(header[5..], ["LAG OF 1", "LAG OF 2", "LAG OF 3"]);
         assert_eq!(
             rows,

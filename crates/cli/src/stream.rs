@@ -372,7 +372,7 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
     };
     let mut rows = vec![
         ("topics", view.topics.join(" ")),
-        ("replicas", view.replicas.to_string()),
+        ("replicas", marked(view.replicas.to_string(), settings.replicas.map(u64::from))),
         ("mqtt-partition-levels", view.mqtt_partition_levels.to_string()),
         ("cleanup", effective.cleanup.as_str().to_owned()),
     ];

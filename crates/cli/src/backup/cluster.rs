@@ -64,7 +64,11 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
         let fetch = async |request: &BackupRequest| {
             let body = json!(request);
             let part = http.call(|admin| admin.query_bytes("/cluster/backup", &body)).await;
-            part.map(Into::into).map_err(|error| io::Error::other(format!("{error:#}")))
+            part.map(Into::into).map_err(|error| {
+                // A partition is tried for minutes, and the user may want to start its brokers meanwhile.
+                anstream::eprintln!("warning: a request has failed: {error:#}");
+                io::Error::other(format!("{error:#}"))
+            })
         };
         Ok(copy_cluster(fetch, write).await?)
     })?;

@@ -18,6 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A broker applies the change a moment after the one that has accepted it. After this many polls, it has been cancelled.
 const POLLS_UNTIL_CANCELLED: u32 = 10;
 
+/// The number of partitions that fit into a line of progress.
+const LISTED_MOVES_MAX: usize = 3;
+
 #[derive(Debug, Args)]
 pub struct DecommissionArgs {
     /// The broker's id
@@ -77,12 +80,14 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
 
 fn describe_progress(view: &ClusterView, broker: u64) -> String {
     let held: Vec<_> = view.groups.iter().filter(|group| group.voters.contains(&broker)).collect();
-    let moving: Vec<_> = held.iter().filter_map(|group| group.reassignment_percent).collect();
+    let moving: Vec<_> = held
+        .iter()
+        .filter_map(|it| Some(format!("{} ({} %)", it.group, it.reassignment_percent?)))
+        .take(LISTED_MOVES_MAX)
+        .collect();
     let mut text = format!("replicas left on broker {broker}: {}", held.len());
-    if let Some(percent) =
-        moving.iter().map(|it| usize::from(*it)).sum::<usize>().checked_div(moving.len())
-    {
-        text += &format!(", of which {} are being copied ({percent} %)", moving.len());
+    if !moving.is_empty() {
+        text += &format!("; being copied: {}", moving.join(", "));
     }
     match held.iter().filter(|group| group.leader.is_none()).count() {
         0 => text,

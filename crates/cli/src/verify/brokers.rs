@@ -48,14 +48,30 @@ const DIGEST_ATTEMPTS: usize = 3;
 /// The records that only some brokers have. For each partition: the first one, and the number of others.
 type MissingRecords = BTreeMap<PartitionId, (String, u64)>;
 
-/// Compares the records that these brokers serve. `config` lists all of them.
+/// Checks the number of replicas, and compares the records that these brokers serve. `config` lists all of them.
 ///
 /// # Errors
 /// Returns an error if a request to a broker fails. It is then unknown whether the records are equal.
-pub async fn compare(
+pub async fn verify(
     config: &ClientConfig,
     findings: &mut Findings,
 ) -> anyhow::Result<CompareStats> {
+    let compared = compare(config, findings).await;
+    match AdminClient::new(config.clone()).get::<ClusterView>("/cluster").await {
+        Ok(cluster) => match cluster.describe_under_replicated() {
+            // The broker that lacks a replica is usually the one that does not respond.
+            Some(text) if compared.is_err() => return compared.context(text),
+            text => text.into_iter().for_each(|it| findings.add(it)),
+        },
+        Err(error) if compared.is_ok() => {
+            anstream::eprintln!("The number of replicas is not checked: {error}")
+        }
+        Err(_) => {}
+    }
+    compared
+}
+
+async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Result<CompareStats> {
     let mut clients = Vec::new();
     for broker in &config.brokers {
         let config = ClientConfig { brokers: vec![broker.clone()], ..config.clone() };
@@ -80,12 +96,6 @@ pub async fn compare(
         compare_partition(readers, findings, &mut missing, &mut stats).await?;
     }
     report_missing(config, missing, findings).await;
-    match AdminClient::new(config.clone()).get::<ClusterView>("/cluster").await {
-        Ok(cluster) => {
-            cluster.describe_under_replicated().into_iter().for_each(|it| findings.add(it))
-        }
-        Err(error) => anstream::eprintln!("The number of replicas is not checked: {error}"),
-    }
     let mut clients: Vec<_> = clients.into_iter().map(|(client, _)| client).collect();
     stats.samples = compare_samples(&mut clients, findings).await?;
     for client in clients {

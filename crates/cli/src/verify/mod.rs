@@ -61,7 +61,7 @@ fn verify_brokers(
     findings: &mut Findings,
 ) -> anyhow::Result<CheckSummary> {
     let brokers::CompareStats { partitions, records, bytes, samples } = block_on(async {
-        brokers::compare(&connect::config(brokers, login).await?, findings).await
+        brokers::verify(&connect::config(brokers, login).await?, findings).await
     })?;
     let count = brokers.len();
     let summary = format!(

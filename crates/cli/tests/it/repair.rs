@@ -6,7 +6,9 @@ use std::fs;
 
 use aklight_testkit::cluster::Cluster;
 
-use crate::support::{aklight, find_payload, flip_bit, run, stdout_with_input, wait_until};
+use crate::support::{
+    aklight, error_of, find_payload, flip_bit, run, stdout_with_input, wait_until,
+};
 
 fn addresses(cluster: &Cluster) -> String {
     cluster.clients().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
@@ -22,6 +24,16 @@ fn produce(cluster: &Cluster, round: u32) {
 fn verify(args: &[&str]) -> (Option<i32>, String) {
     let output = run(&[&["verify"], args].concat());
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[test]
+fn a_missing_replica_is_reported_whether_or_not_its_broker_is_named() {
+    let mut cluster = Cluster::start(3, &[]);
+    let (all, live) = (addresses(&cluster), format!("{},{}", cluster.client(1), cluster.client(2)));
+    cluster.kill(3);
+    wait_until("a finding", || verify(&["--brokers", &live]).1.contains("under-replicated"));
+    let error = error_of(&["debug", "verify", "--brokers", &all]);
+    assert!(error.contains("under-replicated") && error.contains("connection refused"), "{error}");
 }
 
 #[test]

@@ -80,10 +80,11 @@ fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         findings.push(Finding::ok("broker", text));
     }
     findings.extend(cluster.describe_under_replicated().map(|text| {
-        Finding::problem(
-            "replicas",
-            format!("{text}: start the brokers that do not respond, or add a broker"),
-        )
+        let advice = match cluster.under_replicated().all(|it| !it.target_replicas.is_empty()) {
+            true => "wait until the new replicas are complete",
+            false => "start the brokers that do not respond, or add a broker",
+        };
+        Finding::problem("replicas", format!("{text}: {advice}"))
     }));
     if let count @ 1.. = cluster.reassigning().count() {
         let text =

@@ -7,7 +7,7 @@ use aklight_auth::AccountKind;
 use aklight_common::labels::NAME;
 use aklight_common::sample::Value as SampleValue;
 use aklight_promql::{Annotations, EvalSteps, Query as PromqlQuery};
-use aklight_protocol::api::{DiagnosticsView, Finding};
+use aklight_protocol::api::{BrokerState, DiagnosticsView, Finding};
 use aklight_store::{AlertingCheck, ReadinessFailure, StoreHandle};
 use axum::Json;
 use axum::extract::{Query, State};
@@ -65,7 +65,11 @@ pub(crate) async fn handler(
         query.client_version.as_deref().unwrap_or(&diagnostics.cluster.version),
     ));
     // A request that fails gives no finding, because the account may lack the permission for it.
-    findings.extend(history::check_stores(&series_metrics(&store).await.unwrap_or_default()));
+    let mut metrics = series_metrics(&store).await.unwrap_or_default();
+    // The last samples of a broker outlive it by some minutes.
+    let alive = diagnostics.cluster.brokers.iter().filter(|it| it.state == BrokerState::Alive);
+    metrics.retain(|(broker, ..)| alive.clone().any(|it| it.id.to_string() == *broker));
+    findings.extend(history::check_stores(&metrics));
     if store.principal().acl()?.has_any(aklight_auth::Permission::Admin) {
         for kind in [AccountKind::Key, AccountKind::User] {
             let accounts = store.accounts(kind).await.unwrap_or_default();
@@ -101,7 +105,9 @@ fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -
 async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)>, Problem> {
     let read = store.query("http", |reader| {
         let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
-        let query = PromqlQuery::parse(r#"{job="aklight",__name__=~"aklight_series_.+"}"#)?;
+        let query = PromqlQuery::parse(
+            r#"{job="aklight",__name__=~"aklight_series_.+|aklight_object_store_failing"}"#,
+        )?;
         let series = query.range_query(steps, reader, &mut Annotations::default())?;
         let metrics = series.iter().filter_map(|series| {
             let Some(Some(SampleValue::Float(value))) = series.values.first() else { return None };

@@ -1,6 +1,7 @@
 //! Registers the consumers of the line protocol, and processes their acknowledgements.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_auth::AuthError;
 use aklight_common::{Offset, PartitionId, PartitionOffsets};
@@ -53,7 +54,10 @@ impl StoreHandle {
             } else {
                 ReadScope::Patterns(&[])
             };
-            let caught_up = barrier::catch_up(partitions, scope, APPEND_TIMEOUT).await;
+            // This ends before the whole request does, so that the error names the partition.
+            let caught_up =
+                barrier::catch_up(partitions, scope, APPEND_TIMEOUT - Duration::from_millis(500))
+                    .await;
             caught_up.map_err(|error| {
                 StoreError::Unavailable(format!("the end of the log is not known: {error}"))
             })?;

@@ -108,7 +108,7 @@ impl AdmissionControl {
         let accepted: Vec<_> =
             batch.body.records().map(|record| record.is_ok_and(is_accepted)).collect();
         let text = format!(
-            "the stream of partition {} never deletes records, and has used up its share of the disk: delete records or streams, set a retention, or give the brokers larger disks",
+            "the stream of partition {} never deletes records to free space, and has used up its share of the disk: if it uses an object store, check that the uploads work; otherwise delete records or streams, set a retention, or give the brokers larger disks",
             self.partition
         );
         batch.retain(
