@@ -5,11 +5,13 @@ import concurrent.futures
 import itertools
 import json
 import os
+import re
 import shutil
 import threading
 import time
 
 import pytest
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from support import Cluster, kafka_clients, run, wait_for
 from support.namespaces import NamespaceNetwork
@@ -62,8 +64,8 @@ def replicas_of(broker, stream):
     return [partition["replicas"] for partition in broker.http(f"/streams/{stream}").json()["partitions"]]
 
 
-def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_cluster, aklight):
-    cluster = start_cluster(4, auth=True, kafka=True)
+def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_cluster, aklight, mqtt_client):
+    cluster = start_cluster(4, auth=True, kafka=True, mqtt=True)
     create_stream(cluster, "one", "--replicas=1", "--partitions=4")
     assert "from 1 to the number of brokers" in cluster.admin("stream", "set", "one", "--replicas=5", fails=True)
     assert sorted(replicas_of(cluster[1], "one")) == [[1], [2], [3], [4]]
@@ -78,12 +80,30 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
         assert len(broker.listing("TOPICS|one/#")) == 4
     settings = [f"-X{name}={value}" for name, value in sasl_settings(cluster).items()]
     assert len(kafka_clients.kcat(cluster, *settings, "-C", "-t", "one.0", "-e").split()) == 14
+    topics = {f"one/mqtt{n}": n for n in range(12)}
+    subscriber = mqtt_client(cluster[2], "subscriber", key=cluster.key).subscribe("one/+", 1)
+    publisher = mqtt_client(cluster[1], "publisher", key=cluster.key)
+    for topic, n in topics.items():
+        publisher.publish(topic, n, 1, retain=True)
+    wait_for(lambda: sorted(subscriber.numbers()) == [*topics.values()])
+    late = mqtt_client(cluster[4], "late", key=cluster.key).subscribe("one/+", 1)
+    wait_for(lambda: sorted(late.numbers()) == [*topics.values()], what="the retained messages arrive")
 
     cluster[3].kill()
     wait_for(lambda: "under-replicated" in cluster.admin("cluster"))
     assert "warning: under-replicated partitions" in cluster[1].http("/readyz?exclude=alerting").text
     assert "under-replicated" in cluster.admin("doctor", check=False)
+    verify = [
+        aklight,
+        "debug",
+        "verify",
+        f"--brokers={cluster.addresses}",
+        f"--cluster-secret-file={cluster.secret_file}",
+    ]
+    gauge = lambda: re.search(r"(?m)^aklight_under_replicated_partitions\S* (\d+)", cluster[1].http("/metrics").text)[1]  # noqa: E731
+    assert gauge() != "0"
     assert cluster[1].listing("TOPICS|one/#")[-1].startswith("ERR|unavailable")
+    assert "partition" in cluster[1].request("REGISTER_CONSUMER|new|persistent")
     assert cluster[1].http("/api/last?match=one/%23", check=False).status == 503
     assert query(cluster[1]) == query(cluster[4])
     for command in ("remove", "decommission"):
@@ -93,8 +113,48 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
     cluster.admin("stream", "set", "one", "--replicas=4")
     wait_for(lambda: all(len(replicas) == 4 for replicas in replicas_of(cluster[1], "one")))
     assert "the stream one" in cluster.admin("cluster", "decommission", 3, "--yes", fails=True)
-    verify = [aklight, "debug", "verify", f"--brokers={cluster.addresses}"]
-    wait_for(lambda: run(*verify, f"--cluster-secret-file={cluster.secret_file}"))
+    wait_for(lambda: run(*verify))
+    wait_for(lambda: gauge() == "0")
+
+
+def test_a_new_broker_gets_its_data_at_the_rate_and_a_decommission_can_be_cancelled(start_cluster):
+    cluster = start_cluster(3, "--rebalance-rate=2MiB")
+    create_stream(cluster, "logs", "--partitions=4")
+    produce(cluster[1], [f"PRODUCE|{it}|k{n}|{os.urandom(50_000).hex()}" for n in range(80) for it in ("logs/a", "a")])
+    started, new = time.monotonic(), cluster.add(4)
+    cluster.wait_until_balanced()
+    wait_for(lambda: all(4 in group["voters"] for group in new.http("/cluster").json()["groups"][:3]))
+    # Three replicas of `logs` and the stream `default` are 14 MB. A slow host can only take longer.
+    assert time.monotonic() - started > 5
+    cluster.admin("cluster", "decommission", 1, "--yes", "--no-wait")
+    cluster.admin("cluster", "decommission", 1, "--cancel")
+    assert not any(broker["decommissioning"] for broker in cluster.wait_until_balanced()["brokers"])
+    assert len(records(cluster[1], "logs/a")) == 80
+
+
+@pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")
+def test_a_replication_factor_outlives_changes_of_kafka_settings(start_cluster):
+    cluster = start_cluster(3, kafka=True)
+    admin = AdminClient({"bootstrap.servers": cluster.kafka_addresses})
+    wait_for(lambda: cluster[1].http("/streams/state"))
+    admin.create_topics([NewTopic("two", 1, 2)])["two"].result()
+    resource = ConfigResource("topic", "two", set_config={"min.insync.replicas": "2"})
+    admin.alter_configs([resource])[resource].result()
+    wait_for(lambda: "min.insync.replicas" in cluster[1].http("/streams/two").text)
+    assert cluster[1].http("/streams/two").json()["replicas"] == 2
+    assert "min.insync.replicas" in cluster.admin("stream", "set", "two", "--replicas=1", fails=True)
+    cluster.brokers.pop(replicas_of(cluster[1], "two")[0][0]).kill()
+    wait_for(lambda: "dead" in cluster.admin("cluster"))
+    cluster.admin("stream", "remove", "two", "--yes")
+
+
+def test_the_limit_on_replicas_applies_to_each_broker(processes, aklight):
+    flags = ["--max-replicas=1000", "--listen=127.0.0.1:0", f"--data-dir={processes.directory}/other"]
+    assert "ulimit" in run("prlimit", "--nofile=2000", aklight, "broker", *flags, fails=True)
+    cluster = Cluster(processes, aklight, 4, "--max-replicas=20").start()
+    wait_for(lambda: cluster.admin("stream", "add", "wide", "wide", "--replicas=1", "--partitions=24"))
+    assert "open files for 20" in cluster.admin("stream", "set", "wide", "--replicas=3", fails=True)
+    assert "open files for 20" in cluster.admin("stream", "add", "more", "more", "--partitions=16", fails=True)
 
 
 def test_replicas_follow_the_racks_and_are_drained_and_rebuilt(processes, aklight):
@@ -144,7 +204,9 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     expected, samples, backup = records(old[1], "logs/#"), query(old[1]), tmp_path / "backup.tar.gz"
     old[before].kill()
     assert old[1].http("/cluster/backup", json={"part": None}, key=key, check=False).status == 403
-    old.admin("backup", "--cluster", backup)
+    assert "needs --cluster" in old.admin("backup", backup, fails=True)
+    assert "omit --dir" in old.admin("backup", "--cluster", backup, f"--dir={tmp_path}", fails=True)
+    old.admin("backup", "--cluster", backup, env=os.environ | {"AKLIGHT_DIR": str(tmp_path)})
     for broker in old:
         broker.kill()
         shutil.rmtree(broker.data_dir)

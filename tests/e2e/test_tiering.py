@@ -53,8 +53,9 @@ class S3Server:
         wait_for(is_writable, what="the S3 server is ready")
 
     def keys(self, suffix):
+        """Returns the size of each object with this suffix, by its key."""
         objects = self.client.list_objects_v2(Bucket="data", Prefix="aklight/").get("Contents", [])
-        return [it["Key"] for it in objects if it["Key"].endswith(suffix)]
+        return {it["Key"]: it["Size"] for it in objects if it["Key"].endswith(suffix)}
 
 
 def payload(n):
@@ -118,20 +119,23 @@ def test_old_records_and_samples_move_to_s3_and_an_outage_loses_nothing(processe
     s3.process.kill()
     cluster[3].kill()
     cluster[3].start(env=s3.env)
-    produce(cluster[1], range(count, count + 60))
+    produce(cluster[1], range(count, count + 200))
     wait_for(lambda: results(query(cluster[1], "max(aklight_object_store_failing) == 1")))
+    assert "cannot use the object store" in cluster.admin("doctor", check=False)
     cluster.wait_until_ready()
     assert cluster[3].listing(f"FETCH|logs|0|{partition(cluster[1])['id']}|1|0")[0].startswith("ERR|unavailable")
     assert "object store" in query(cluster[3])["error"]
 
     s3.start()
     wait_until_uploaded(cluster)
+    assert max(s3.keys(".base").values()) > 8 << 20, "the backlog is uploaded in parts"
     wait_for(lambda: results(query(cluster[1], "max(aklight_object_store_failing) == 0")))
     for broker in cluster:
-        assert_readable(broker, range(count + 60))
+        assert_readable(broker, range(count + 200))
         assert results(query(broker))[0]["value"][1] == "10"
     run(aklight, "debug", "verify", *(broker.data_dir for broker in cluster))
 
+    # Objects are deleted as a whole, so this keeps the backlog's.
     cluster.admin("stream", "set", "logs", "--retention-size=4MiB")
     wait_for(lambda: partition(cluster[1])["start"] > count // 2)
     wait_for(lambda: min(int(key.split("/")[-1].split("-")[0]) for key in s3.keys(".base")) > count // 2)
@@ -164,6 +168,9 @@ def test_a_new_replica_gets_no_uploaded_record_and_a_corrupt_object_is_an_error(
     first.write_bytes(os.urandom(100) + content[100:])
     for broker in cluster:
         assert "checksum" in broker.listing(f"FETCH|logs|0|{partition(broker)['id']}|1|0")[0]
+    assert cluster[1].request("REGISTER_CONSUMER|reader|persistent").startswith("OK")
+    reset = cluster[1].http("/messages/consumers/reader/reset", json={"to": "2020-01-01T00:00:00Z"}, check=False)
+    assert reset.status == 503 and "checksum" in reset.text
     first.write_bytes(content)
     for broker in cluster:
         assert_readable(broker, range(100))
@@ -177,6 +184,8 @@ def test_a_new_replica_gets_no_uploaded_record_and_a_corrupt_object_is_an_error(
         assert connection.listing(f"FETCH|logs|{start}|{partition(cluster[1])['id']}|1|0")[0].endswith(payload(start))
 
 
-def test_a_local_retention_size_needs_an_object_store(broker):
+def test_a_local_retention_size_needs_an_object_store(broker, aklight, tmp_path):
+    flags = ["--local-retention-size=1GiB", "--listen=127.0.0.1:0", f"--data-dir={tmp_path}/other"]
+    assert "need --object-store" in run(aklight, "broker", *flags, fails=True)
     body = {"name": "logs", "topics": ["logs"], "settings": {"local_retention_bytes": LOCAL_BYTES}}
     assert "--object-store" in broker.http("/streams", json=body, check=False).text
