@@ -35,6 +35,8 @@ IDLE_INTERVAL_SECONDS, IDLE_RATIO = 10, 0.9
 # The limit for a step that concerns all partitions.
 TIMEOUT = 600
 RETRY_SECONDS = 0.05
+BUILT_IN_PARTITIONS = 5
+ACTIVE_PARTITIONS_MAX = 190
 
 
 def cpu_shares(servers, seconds):
@@ -81,15 +83,26 @@ def keys_of_partitions(count):
     return [keys[index] for index in range(count)]
 
 
-def create_streams(broker, partitions, streams):
-    """Returns a PRODUCE line for each new partition, by the partition's id."""
-    wait_for(lambda: broker.http("/streams/state"), what="the cluster supports streams")
-    lines = {}
+def quiescent_replicas(broker):
+    return int(re.search(r"(?m)^aklight_quiescent_partitions (\d+)", broker.http("/metrics").text)[1])
+
+
+def create_streams(cluster, partitions, streams):
+    """Writes a record to each new partition. Returns a PRODUCE line for each, by the partition's id."""
+    wait_for(lambda: cluster[1].http("/streams/state"), what="the cluster supports streams")
+    lines, quiescent = {}, 0
     for number in range(streams):
         name, count = f"s{number}", len(range(number, partitions, streams))
-        stream = broker.http("/streams", json={"name": name, "topics": [name], "partitions": count}).json()
-        for partition, key in zip(stream["partitions"], keys_of_partitions(count), strict=True):
-            lines[partition["id"]] = f"PRODUCE|{name}|{key}|x\n".encode()
+        stream = cluster[1].http("/streams", json={"name": name, "topics": [name], "partitions": count}).json()
+        keys = zip(stream["partitions"], keys_of_partitions(count), strict=True)
+        new = {partition["id"]: f"PRODUCE|{name}|{key}|x\n".encode() for partition, key in keys}
+        asyncio.run(write_to_all(list(cluster), new))
+        lines |= new
+        # Active partitions send heartbeats. All brokers share this host, which cannot carry those of thousands.
+        if len(lines) - quiescent >= ACTIVE_PARTITIONS_MAX:
+            quiescent = len(lines)
+            replicas = quiescent * min(len(cluster.brokers), 3)
+            wait_for(lambda: sum(map(quiescent_replicas, cluster)) >= replicas, TIMEOUT, interval=1)
     return lines
 
 
@@ -117,11 +130,12 @@ async def write_to_all(brokers, lines, before=lambda: None):
 
 
 def measure_aklight(processes, program, brokers, partitions, streams):
-    cluster = Cluster(processes, program, brokers, f"--max-connections={max(partitions, 4096)}").start()
+    replicas = math.ceil(partitions * min(brokers, 3) / brokers) + BUILT_IN_PARTITIONS
+    flags = [f"--max-connections={max(partitions, 4096)}", f"--max-replicas={replicas}"]
+    cluster = Cluster(processes, program, brokers, *flags).start()
     started = time.monotonic()
-    lines = create_streams(cluster[1], partitions, streams)
+    lines = create_streams(cluster, partitions, streams)
     print(f"{partitions} partitions in {streams} streams were created in {time.monotonic() - started:.1f} s")
-    asyncio.run(write_to_all(list(cluster), lines))
     measure_idle("broker", {broker.process: broker.data_dir for broker in cluster})
 
     views = (view for stream in cluster[1].http("/streams").json()["streams"] for view in stream["partitions"])

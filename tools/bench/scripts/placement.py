@@ -2,8 +2,8 @@
 """Measures what a record costs in clusters of several sizes, and what a rebalance does to the latency of writes.
 
 For each size, a stream with three replicas gets records that cannot be compressed. Each partition has a client at its
-leader, which sends one batch at a time. The table shows the CPU time of all brokers together, when idle and for each
-record, and the bytes that they store for each byte of one replica.
+leader, which sends one batch at a time. The table shows the CPU time of all brokers together: when idle, for each
+record, and for each record without the idle use. It also shows the bytes that they store for each byte of one replica.
 
 Then a fourth broker is added to a cluster of three that holds data, while one client sends one record at a time.
 """
@@ -25,10 +25,11 @@ from support import ROOT, Cluster, Processes, wait_for
 
 PARTITIONS, BATCH_RECORDS, PAYLOAD_BYTES = 18, 500, 100
 IDLE_SECONDS = LATENCY_SECONDS = 10
+QUIESCENCE_SECONDS = 4
 
 
-def start(processes, program, size):
-    cluster = Cluster(processes, program, size, "--compression=none").start()
+def start(processes, program, size, *flags):
+    cluster = Cluster(processes, program, size, "--compression=none", *flags).start()
     body = {"name": "s", "topics": ["s"], "partitions": PARTITIONS}
     wait_for(lambda: cluster[1].http("/streams/state") and cluster[1].http("/streams", json=body))
     cluster.wait_until_balanced()
@@ -54,15 +55,20 @@ def fill(cluster, batches):
 def measure_size(processes, program, size, batches):
     cluster = start(processes, program, size)
     servers = [broker.process for broker in cluster]
+    # The brokers allocate their caches once, which is no cost of a record.
+    fill(cluster, batches // 2)
+    time.sleep(QUIESCENCE_SECONDS)
     idle, before = sum(cpu_shares(servers, IDLE_SECONDS)), sum(server.cpu_seconds() for server in servers)
+    started, records = time.monotonic(), batches * BATCH_RECORDS * PARTITIONS
     fill(cluster, batches)
     seconds = sum(server.cpu_seconds() for server in servers) - before
+    above_idle = seconds - idle * (time.monotonic() - started)
     partitions = cluster[1].http("/streams/s").json()["partitions"]
     paths = [[broker.data_dir / f"partition_{it['id']}.log" for it in partitions] for broker in cluster]
     sizes = [[sum(file.stat().st_size for file in path.glob("*")) for path in row] for row in paths]
     stored, one_replica = [sum(row) for row in sizes], sum(map(max, zip(*sizes)))
     print(
-        f"{size:>7}{idle * 100:>12.1f}{seconds / (batches * BATCH_RECORDS * PARTITIONS) * 1e6:>13.2f}"
+        f"{size:>7}{idle * 100:>12.1f}{seconds / records * 1e6:>13.2f}{above_idle / records * 1e6:>12.2f}"
         f"{sum(stored) / one_replica:>14.2f}{max(stored) / min(stored):>18.2f}"
         f"{statistics.mean(server.memory() for server in servers) / 2**20:>14.0f}",
         flush=True,
@@ -84,8 +90,8 @@ def write_until(broker, is_done):
     )
 
 
-def measure_rebalance(processes, program, batches):
-    cluster = start(processes, program, 3)
+def measure_rebalance(processes, program, batches, rate):
+    cluster = start(processes, program, 3, f"--rebalance-rate={rate}")
     fill(cluster, batches)
     end = time.monotonic() + LATENCY_SECONDS
     print("without a rebalance:", write_until(cluster[1], lambda: time.monotonic() > end))
@@ -102,14 +108,15 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--brokers", type=int, nargs="*", default=[3, 5, 6, 9], metavar="N")
     parser.add_argument("--batches", type=int, default=400, help="for each partition")
+    parser.add_argument("--rebalance-rate", default="64MiB", metavar="SIZE")
     parser.add_argument("--programs", type=Path, default=ROOT / "target/release", metavar="DIR")
     options = parser.parse_args()
-    print("brokers  idle CPU %  µs a record  bytes a byte  largest/smallest  MiB a broker")
+    print("brokers  idle CPU %  µs a record  above idle  bytes a byte  largest/smallest  MiB a broker")
     for size in options.brokers:
         with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
             measure_size(processes, options.programs / "aklight", size, options.batches)
     with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
-        measure_rebalance(processes, options.programs / "aklight", options.batches)
+        measure_rebalance(processes, options.programs / "aklight", options.batches, options.rebalance_rate)
 
 
 if __name__ == "__main__":
