@@ -59,12 +59,10 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
     for (follower, lag) in lags {
         snapshot.add(LAG, &Labels::new([("follower", follower.to_string())]), Some(lag as f64));
     }
-    snapshot.add(
-        BYTES,
-        &Labels::default(),
-        Some(store.local_partitions().iter().map(|it| it.bytes).sum::<u64>() as f64),
-    );
-    for partition in store.local_partitions() {
+    let partitions = store.local_partitions();
+    let bytes: u64 = partitions.iter().map(|it| it.bytes).sum();
+    snapshot.add(BYTES, &Labels::default(), Some(bytes as f64));
+    for partition in partitions {
         // A partition stays open for a moment after its stream was deleted.
         let Some(stream) = store.stream_name(partition.id) else { continue };
         let id = ("partition", partition.id.to_string());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use aklight_common::labels::parse_text;
 use aklight_common::sample::STALE;
 use aklight_common::series::{self, MetricMetadata, MetricType, RecordHeader, RecordWriter};
-use aklight_store::{Store, StoreHandle};
+use aklight_store::{Store, StoreHandle, run_blocking};
 
 use super::snapshot::ScrapeSnapshot;
 use super::{MetricsState, partitions, to_text};
@@ -38,6 +38,14 @@ impl ScrapeState {
         ms: u64,
         interval_ms: u64,
     ) -> Result<(), Problem> {
+        let (payloads, next) = run_blocking(|| self.encode(text, ms, interval_ms));
+        store.write_own_metrics(instance, &payloads).await?;
+        *self = next;
+        Ok(())
+    }
+
+    /// Returns the payloads of a scrape, and the state after they are stored.
+    fn encode(&self, text: &str, ms: u64, interval_ms: u64) -> (Vec<Vec<u8>>, Self) {
         let hour = ms / METADATA_INTERVAL_MS;
         let mut described =
             if self.described.0 == hour { self.described.1.clone() } else { BTreeSet::new() };
@@ -83,9 +91,8 @@ impl ScrapeState {
             .iter()
             .chain(ended)
             .for_each(|(field, value)| _ = writer.push(field, &(*value).into()));
-        store.write_own_metrics(instance, &writer.finish().1).await?;
-        *self = Self { fields: samples.into_keys().collect(), described: (hour, described) };
-        Ok(())
+        let next = Self { fields: samples.into_keys().collect(), described: (hour, described) };
+        (writer.finish().1, next)
     }
 }
 
@@ -109,15 +116,9 @@ impl HttpServer {
             tokio::time::sleep(Duration::from_millis(ms - now_ms)).await;
             let (id, leader) = handle.broker_and_leader();
             let scrape = async {
-                broker
-                    .store(
-                        &store,
-                        &id.to_string(),
-                        &broker_text(metrics, &handle)?,
-                        ms,
-                        interval_ms,
-                    )
-                    .await?;
+                // With thousands of partitions, this would delay heartbeats.
+                let text = run_blocking(|| broker_text(metrics, &handle))?;
+                broker.store(&store, &id.to_string(), &text, ms, interval_ms).await?;
                 if leader != Some(id) {
                     cluster.fields.clear();
                     return Ok(());

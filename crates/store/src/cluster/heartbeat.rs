@@ -30,7 +30,8 @@ use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
 /// The interval between status requests to a broker.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The interval between requests for the status of all groups, including the quiescent ones.
+/// The mean interval between requests for the status of all groups, including the quiescent ones. It varies by half of
+/// this, so that the brokers do not all request thousands of groups at the same moment.
 const FULL_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long to wait for the reply to a status request.
@@ -159,8 +160,8 @@ pub struct LastHeartbeat {
     /// The start of the current period in which the broker has replied without interruption.
     pub alive_since: Instant,
     pub status: Arc<BrokerStatus>,
-    /// When the status of all groups was received.
-    complete_at: Instant,
+    /// When the status of all groups is to be requested again.
+    full_status_due: Instant,
     /// An estimate of when the other broker created `status`, by this host's monotonic clock.
     monotonic_us: u64,
 }
@@ -244,13 +245,18 @@ impl FailureDetector {
     /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
     /// broker's own view of the group.
     pub fn group(&self, id: GroupId) -> GroupStatus {
-        let statuses = self.live_statuses(self.status_of(|group| group.id() == id));
+        let statuses = self.live_statuses(Arc::new(self.status_of(|group| group.id() == id)));
         current_status(id, statuses.iter().map(Arc::as_ref))
     }
 
     /// Like [`Self::group`], for the metadata and all partitions.
     pub fn groups(&self) -> Vec<GroupStatus> {
-        let statuses = self.live_statuses(self.local_status());
+        self.groups_with(Arc::new(self.local_status()))
+    }
+
+    /// The same for a caller that already has this broker's status.
+    pub fn groups_with(&self, local: Arc<BrokerStatus>) -> Vec<GroupStatus> {
+        let statuses = self.live_statuses(local);
         let proxies = self.partitions.proxies();
         let ids = std::iter::once(GroupId::Metadata)
             .chain(proxies.iter().map(|it| GroupId::Partition(it.id)));
@@ -258,10 +264,8 @@ impl FailureDetector {
     }
 
     /// Returns this broker's status, followed by those of the other live brokers.
-    fn live_statuses(&self, local: BrokerStatus) -> Vec<Arc<BrokerStatus>> {
-        std::iter::once(Arc::new(local))
-            .chain(self.live_heartbeats().map(|last| last.status))
-            .collect()
+    fn live_statuses(&self, local: Arc<BrokerStatus>) -> Vec<Arc<BrokerStatus>> {
+        std::iter::once(local).chain(self.live_heartbeats().map(|last| last.status)).collect()
     }
 
     /// Reports to the proxies which partitions a broker leads, and how far they are.
@@ -352,7 +356,7 @@ impl FailureDetector {
         let is_partial = self.heartbeats.lock().get(&broker).is_some_and(|last| {
             // The cluster's own version counts too, because until it is raised a broker may be downgraded.
             last.status.format_version.min(self.metadata.state().format_version()) >= FORMAT_STREAMS
-                && last.complete_at.elapsed() < FULL_STATUS_INTERVAL
+                && Instant::now() < last.full_status_due
         });
         let kind = if is_partial { RpcKind::ActiveStatus } else { RpcKind::Status };
         let response =
@@ -371,12 +375,15 @@ impl FailureDetector {
                     .filter(|last| now.duration_since(last.received_at) < FAILURE_TIMEOUT);
                 let alive_since = recent.map_or(now, |last| last.alive_since);
                 let has_recovered = recent.is_none();
-                let (status, complete_at) = match previous.filter(|_| is_partial) {
+                let (status, full_status_due) = match previous.filter(|_| is_partial) {
                     Some(mut last) => {
                         Arc::make_mut(&mut last.status).merge(status);
-                        (last.status, last.complete_at)
+                        (last.status, last.full_status_due)
                     }
-                    None => (Arc::new(status), now),
+                    None => {
+                        let interval = FULL_STATUS_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
+                        (Arc::new(status), now + interval)
+                    }
                 };
                 heartbeats.insert(
                     broker,
@@ -384,7 +391,7 @@ impl FailureDetector {
                         received_at: now,
                         alive_since,
                         status,
-                        complete_at,
+                        full_status_due,
                         monotonic_us,
                     },
                 );

@@ -36,7 +36,7 @@ use crate::peer_message::{put_bytes, seal, with_checksum};
 use crate::queues;
 use crate::replication::{
     Envelope, GroupId, PeerError, PeerHandler, Peers, RaftGroup, ResponseStream, RpcKind,
-    WIRE_VERSION, committed_entries,
+    WIRE_VERSION, committed_entries, spawn_blocking_io,
 };
 use crate::series::limits::SeriesLimiter;
 
@@ -326,9 +326,14 @@ impl PeerRpcHandler {
                 let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
                 let metadata = self.components.read().metadata.clone();
                 let has_consumer = metadata.is_some_and(|metadata| metadata.is_connected(consumer));
-                let status =
-                    detector.status_of(|group| kind == RpcKind::Status || !group.is_quiescent());
-                to_json(&BrokerStatus { removed, has_consumer, ..status })
+                let encode =
+                    move |status| to_json(&BrokerStatus { removed, has_consumer, ..status });
+                if kind == RpcKind::ActiveStatus {
+                    return encode(detector.status_of(|group| !group.is_quiescent()));
+                }
+                // With thousands of replicas, this would delay heartbeats.
+                let encoded = spawn_blocking_io(move || Ok(encode(detector.local_status())));
+                encoded.await.map_err(PeerError::refused)?
             }
             RpcKind::RequestLeaderTransfer => {
                 let TransferLeaderRequest { to } = from_json(&message.body)?;

@@ -20,35 +20,31 @@ use crate::streams::{Assignment, REPLICAS_DEFAULT, Stream, StreamTable};
 
 /// The cluster as this broker sees it.
 pub fn status(store: &Store) -> ClusterView {
-    let (mut groups, streams) = (store.failure_detector.groups(), store.partitions.streams());
+    let own = Arc::new(store.failure_detector.local_status());
+    let (mut groups, streams) =
+        (store.failure_detector.groups_with(own.clone()), store.partitions.streams());
     for group in &mut groups {
         // A dead leader is left out. Otherwise it would be shown as the leader for as long as the group has no majority
         // to elect a new one.
         group.leader =
             group.leader.filter(|leader| store.failure_detector.is_alive(BrokerId(*leader)));
     }
-    let replicas = ReplicaHealth::new(store);
+    let replicas = ReplicaHealth::new(store, own);
     let voters = groups.first().map(|group| group.voters.clone()).unwrap_or_default();
     ClusterView {
         cluster: short_name(&store.peers.cluster()),
         reported_by: store.broker.0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        brokers: broker_views(store, &voters),
+        brokers: broker_views(store, &voters, &replicas.statuses),
         groups: groups.into_iter().map(|status| group_view(status, &streams, &replicas)).collect(),
     }
 }
 
-fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
-    let heartbeats = store.failure_detector.heartbeats();
-    let status_of = |id: BrokerId| {
-        if id == store.broker {
-            return (BrokerState::Alive, Some(Arc::new(store.failure_detector.local_status())));
-        }
-        match heartbeats.get(&id) {
-            Some((heartbeat, true)) => (BrokerState::Alive, Some(heartbeat.status.clone())),
-            _ => (BrokerState::Dead, None),
-        }
-    };
+fn broker_views(
+    store: &Store,
+    voters: &[u64],
+    live_statuses: &BTreeMap<u64, Arc<BrokerStatus>>,
+) -> Vec<BrokerView> {
     let mut brokers = store.metadata.state().brokers();
     if brokers.is_empty() {
         // The cluster was just created, and this broker has not announced its addresses yet.
@@ -58,8 +54,9 @@ fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
         brokers.insert(store.broker, own);
     }
     let view = brokers.into_iter().map(|(id, info)| {
-        let (state, status) = status_of(id);
-        let fault = status.as_ref().and_then(|status| status.fault);
+        let status = live_statuses.get(&id.0);
+        let state = if status.is_some() { BrokerState::Alive } else { BrokerState::Dead };
+        let fault = status.and_then(|status| status.fault);
         let bytes = status.map(|status| status.groups.iter().map(|group| group.bytes).sum());
         let has_joined = !info.incarnation.is_empty();
         BrokerView {
@@ -88,10 +85,10 @@ struct ReplicaHealth {
 }
 
 impl ReplicaHealth {
-    fn new(store: &Store) -> Self {
+    fn new(store: &Store, own: Arc<BrokerStatus>) -> Self {
         let alive =
             store.failure_detector.heartbeats().into_iter().filter(|(_, (_, is_alive))| *is_alive);
-        let own = (store.broker.0, Arc::new(store.failure_detector.local_status()));
+        let own = (store.broker.0, own);
         let statuses = alive.map(|(id, (last, _))| (id.0, last.status)).chain([own]).collect();
         Self {
             statuses,
