@@ -12,7 +12,7 @@ from support import ROOT, run, wait_for
 from support.kubernetes import NODE_NAME, ApiServer, DockerNode
 
 CHART = ROOT / "deploy/helm/aklight"
-IMAGES = {"aklight:latest": "aklight-e2e-helm"}
+IMAGES = {"aklight:latest": "aklight-e2e-helm", "aklight-jobs:latest": "aklight-e2e-helm-jobs"}
 SAMPLE = b'container_memory_working_set_bytes{container="web",namespace="shop",pod="web-0"} 1234567\n'
 RULES = """
 [[rule]]
@@ -84,3 +84,20 @@ def test_the_chart_monitors_pods_and_its_cluster_grows(node):
     aklight(node, "cluster", "decommission", 7, "--yes")
     assert "1234567" in aklight(node, "query", query, "--output=json")
     kubelet.shutdown()
+
+
+@pytest.mark.full
+@pytest.mark.jobs
+def test_the_job_workers_of_the_chart_run_a_query(node, new_checkout, jobs_image):
+    checkout = new_checkout()
+    run("docker", "build", "-t", IMAGES["aklight-jobs:latest"], "-f", checkout / "crates/jobs/Dockerfile", checkout)
+    install(node, {"brokers": {"ids": [1]}, "jobs": {"workers": 2}})
+    start_brokers(node)
+    node.start("deployment", "aklight-jobs-server")
+    node.start("deployment", "aklight-jobs-worker")
+    server = lambda: json.loads(aklight(node, "job", "status", "--output=json"))["server"]  # noqa: E731
+    wait_for(lambda: len((server() or {}).get("workers", [])) == 2, what="both workers have registered")
+    for number in (1, 10, 100):
+        aklight(node, "produce", "numbers", f"k{number}", json.dumps({"n": number}))
+    aklight(node, "sql", "CREATE EXTERNAL TABLE numbers (n BIGINT) STORED AS JSON LOCATION 'aklight:///numbers'")
+    assert aklight(node, "sql", "SELECT sum(n) FROM numbers").split()[-1] == "111"

@@ -561,6 +561,23 @@ def test_a_continuous_job_reads_streams_that_are_created_and_deleted(jobs):
     jobs.aklight("job", "stop", "moving")
 
 
+def test_a_query_reads_partitions_that_are_on_other_brokers(jobs):
+    stream = {"name": "spread", "topics": ["spread"], "partitions": 3, "replicas": 1}
+    jobs.cluster[1].http("/streams", json=stream)
+    # The keys have consecutive hashes, so each partition gets one record.
+    for power in range(3):
+        jobs.produce("spread", [10**power], f"k{power}")
+
+    def leaders():
+        return {it["leader"] for it in jobs.cluster[1].http("/streams/spread").json()["partitions"] if it["end"] == 1}
+
+    wait_for(lambda: leaders() == {1, 2, 3}, what="each broker has one record")
+    jobs.sql(create_table("spread", "(n INT)", "CSV", "aklight:///spread"))
+    for names in [(), WITH_WORKERS]:
+        jobs.run_only(*names)
+        assert jobs.rows("SELECT sum(n) AS n FROM spread") == [{"n": 111}]
+
+
 @pytest.mark.full
 def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
     rate = scaled(50_000) if request.node.callspec.params["deployment"] == "large" else 2_000

@@ -153,6 +153,8 @@ class DockerNode:
             "metadata.labels['topology.kubernetes.io/zone']": "",
             "spec.nodeName": NODE_NAME,
             "status.hostIP": self.address,
+            # Docker assigns the address only when the container starts. The pod's name resolves to it.
+            "status.podIP": pod,
         }
         user = spec["securityContext"]
         flags += [
