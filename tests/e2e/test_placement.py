@@ -157,6 +157,20 @@ def test_the_limit_on_replicas_applies_to_each_broker(processes, aklight):
     assert "open files for 20" in cluster.admin("stream", "add", "more", "more", "--partitions=16", fails=True)
 
 
+@pytest.mark.exclusive
+def test_more_partitions_than_may_campaign_at_once_get_a_new_leader(processes, aklight):
+    cluster = Cluster(processes, aklight, 3).start()
+    # Each survivor may campaign in 32 of the 80 partitions that lose their leader.
+    create_stream(cluster, "wide", "--partitions=240")
+
+    def leaders():
+        return collections.Counter(it["leader"] for it in cluster[1].http("/streams/wide").json()["partitions"])
+
+    wait_for(lambda: leaders() == {1: 80, 2: 80, 3: 80}, what="the preferred brokers lead")
+    cluster[3].kill()
+    wait_for(lambda: set(leaders()) == {1, 2}, what="all partitions have a live leader")
+
+
 def test_replicas_follow_the_racks_and_are_drained_and_rebuilt(processes, aklight):
     cluster = Cluster(processes, aklight, 3, "--replica-rebuild-delay=5s", auth=True)
     for broker in cluster:

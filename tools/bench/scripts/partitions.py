@@ -3,8 +3,8 @@
 
 Each partition gets one record. When the brokers are idle, the table shows for each its share of one core, its threads,
 its open files, its memory (PSS) and its disk space. Then the broker that leads most partitions is killed with SIGKILL.
-Each partition has its own client, which sends a record through a surviving broker until it is acknowledged. Finally the
-killed broker is started again. It is ready when /readyz says so.
+Each of the first 1,000 partitions has its own client, which sends a record through a surviving broker until it is
+acknowledged. When all partitions have a leader, the killed broker is started again. It is ready when /readyz says so.
 
 With --nats, the table also shows three NATS servers, with one JetStream stream of three replicas for each partition.
 """
@@ -36,7 +36,8 @@ IDLE_INTERVAL_SECONDS, IDLE_RATIO = 10, 0.9
 TIMEOUT = 600
 RETRY_SECONDS = 0.05
 BUILT_IN_PARTITIONS = 5
-ACTIVE_PARTITIONS_MAX = 190
+ACTIVE_PARTITIONS_MAX = 390
+FAILOVER_CLIENTS_MAX = 1000
 
 
 def cpu_shares(servers, seconds):
@@ -131,8 +132,7 @@ async def write_to_all(brokers, lines, before=lambda: None):
 
 def measure_aklight(processes, program, brokers, partitions, streams):
     replicas = math.ceil(partitions * min(brokers, 3) / brokers) + BUILT_IN_PARTITIONS
-    flags = [f"--max-connections={max(partitions, 4096)}", f"--max-replicas={replicas}"]
-    cluster = Cluster(processes, program, brokers, *flags).start()
+    cluster = Cluster(processes, program, brokers, f"--max-replicas={replicas}").start()
     started = time.monotonic()
     lines = create_streams(cluster, partitions, streams)
     print(f"{partitions} partitions in {streams} streams were created in {time.monotonic() - started:.1f} s")
@@ -141,11 +141,19 @@ def measure_aklight(processes, program, brokers, partitions, streams):
     views = (view for stream in cluster[1].http("/streams").json()["streams"] for view in stream["partitions"])
     leaders = collections.Counter(view["leader"] for view in views if view["id"] in lines)
     killed = max(cluster, key=lambda broker: leaders[broker.id])
-    seconds = asyncio.run(write_to_all([broker for broker in cluster if broker is not killed], lines, killed.kill))
+    survivors, started = [broker for broker in cluster if broker is not killed], time.monotonic()
+    written = dict(itertools.islice(lines.items(), FAILOVER_CLIENTS_MAX))
+    seconds = asyncio.run(write_to_all(survivors, written, killed.kill))
     print(
-        f"broker {killed.id}, the leader of {leaders[killed.id]} partitions, was killed: all partitions accepted a "
-        f"write after {seconds[-1]:.2f} s, and 90 % after {seconds[int(len(seconds) * 0.9)]:.2f} s"
+        f"broker {killed.id}, the leader of {leaders[killed.id]} partitions, was killed: {len(written)} partitions "
+        f"accepted a write after {seconds[-1]:.2f} s, and 90 % after {seconds[int(len(seconds) * 0.9)]:.2f} s"
     )
+
+    def all_have_leaders():
+        return all(group["leader"] not in (None, killed.id) for group in survivors[0].http("/cluster").json()["groups"])
+
+    wait_for(all_have_leaders, TIMEOUT, interval=1)
+    print(f"all partitions had a leader after at most {time.monotonic() - started:.0f} s")
     started = time.monotonic()
     killed.start()
     wait_for(lambda: killed.http("/readyz?exclude=alerting"), TIMEOUT, what="it is ready", interval=RETRY_SECONDS)

@@ -1,7 +1,8 @@
 //! Replaces the heartbeats of idle Raft groups by one request between each pair of brokers.
 //!
 //! Each broker announces the idle groups that it leads. The other brokers poll this list, which is sent only when it has
-//! changed. If a poll fails, the followers of all these groups campaign. See `replication/quiescence.rs`.
+//! changed. If a poll fails, the followers of these groups campaign, at a pace that [`CampaignLimiter`] sets. See
+//! `replication/quiescence.rs`.
 //!
 //! The metadata and the partitions of the stream `default` are always active.
 
@@ -19,16 +20,23 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::messages::{from_json, to_json};
 use crate::partition::Partitions;
-use crate::replication::{GroupId, IdlePosition, PeerError, Peers, RpcKind};
+use crate::replication::{CampaignLimiter, GroupId, IdlePosition, PeerError, Peers, RpcKind};
 use crate::stats::Stats;
 
 /// The pause between two polls of a broker. It equals the heartbeat interval of an active group.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The same while the broker announces no group, so that no failover depends on the poll. It is shorter than the time for
+/// which a leader continues its heartbeats after an announcement.
+const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// How long a poll may take. An active follower campaigns after about the same time without a heartbeat.
 const POLL_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The longest time between two updates of the local replicas. A changed announcement causes one at once.
+/// The shortest time between two updates of the local replicas, each of which visits all of them.
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// The longest time between two updates. A changed announcement, or a wait for a permit, causes one earlier.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The same while all replicas are quiescent. It is shorter than the time after which a follower campaigns, so a replica
@@ -67,7 +75,7 @@ impl QuiescenceMonitor {
     }
 
     pub async fn run(self: Arc<Self>) {
-        let mut pollers = BTreeMap::new();
+        let (mut pollers, mut campaigns) = (BTreeMap::new(), CampaignLimiter::default());
         // A cluster has streams only if all its brokers understand the polls.
         let _ = self.partitions.watch_streams().wait_for(|streams| streams.version() > 0).await;
         loop {
@@ -76,24 +84,29 @@ impl QuiescenceMonitor {
                 let poller = || AbortOnDropHandle::new(tokio::spawn(self.clone().poll(*broker)));
                 pollers.entry(*broker).or_insert_with(poller);
             }
-            let is_quiescent = others.is_empty() || self.update_replicas();
+            let is_quiescent = others.is_empty() || self.update_replicas(&mut campaigns);
             let interval = if is_quiescent { QUIESCENT_UPDATE_INTERVAL } else { UPDATE_INTERVAL };
-            let _ = timeout(interval, self.changed.notified()).await;
+            sleep(UPDATE_INTERVAL_MIN).await;
+            if !campaigns.end_round() {
+                let _ = timeout(interval - UPDATE_INTERVAL_MIN, self.changed.notified()).await;
+            }
         }
     }
 
     /// Returns whether all replicas that can be quiescent are.
-    fn update_replicas(&self) -> bool {
+    fn update_replicas(&self, campaigns: &mut CampaignLimiter) -> bool {
         let (now, others) = (Instant::now(), self.others.lock().clone());
         let reachable = others.keys().copied().collect();
         let partitions = self.partitions.all();
         let (mut groups, mut quiescent, mut has_active) = (BTreeMap::new(), 0, false);
-        for partition in partitions.iter().filter(|it| !self.partitions.is_default(it.id)) {
+        // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them all.
+        let (head, tail) = partitions.split_at(rand::random_range(0..=partitions.len()));
+        for partition in tail.iter().chain(head).filter(|it| !self.partitions.is_default(it.id)) {
             let group = partition.group();
             let number = group.id().number();
             let announced = |leader| others.get(&leader)?.groups.get(&number).copied();
-            groups
-                .extend(group.update_quiescence(now, announced, &reachable).map(|it| (number, it)));
+            let position = group.update_quiescence(now, announced, &reachable, campaigns);
+            groups.extend(position.map(|it| (number, it)));
             match group.is_quiescent() {
                 true => quiescent += 1,
                 false => has_active = true,
@@ -127,7 +140,8 @@ impl QuiescenceMonitor {
             if has_changed {
                 self.changed.notify_one();
             }
-            sleep(POLL_INTERVAL).await;
+            let is_empty = self.others.lock().get(&broker).is_some_and(|it| it.groups.is_empty());
+            sleep(if is_empty { EMPTY_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
 }

@@ -18,10 +18,12 @@
 //! `wire`). `network` sends openraft's messages and `inbound` receives them. `leader_rpc` handles the requests that any
 //! broker sends to the leader. `members` manages which brokers have replicas, and `role` tracks which broker leads.
 //! `snapshot_files` transfers the files that a snapshot names, and `quiescence` stops the heartbeats of idle groups.
+//! `campaign_limiter` paces the elections of thousands of groups.
 //! Values from another broker are checked in two places: `wire` refuses those that are invalid by themselves, and
 //! `term_validator` refuses terms that cannot have been reached yet.
 
 mod backup;
+mod campaign_limiter;
 mod codec;
 mod consensus;
 mod error;
@@ -43,6 +45,7 @@ mod types;
 mod wire;
 
 pub use backup::LogRestorer;
+pub use campaign_limiter::CampaignLimiter;
 pub use error::{GroupError, unsupported_format_error};
 pub use group::{BootstrapMode, GroupConfig, GroupHealth, RaftGroup};
 pub use inbound::committed_entries;

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! leader     active ──idle──▶ announced ──▶ quiescent ──a proposal, a campaign──▶ active
-//! follower   active ──announced by the leader's broker──▶ quiescent ──no longer announced──▶ active
+//! follower   active ──announced by the leader's broker──▶ quiescent ──no longer announced──▶ resuming
+//!            active or resuming ──no message of a leader, and a permit──▶ campaigning ──a leader──▶ active
 //! ```
 //!
 //! A follower stays quiescent only while the leader's broker keeps announcing the group (`cluster/quiescence.rs`). This
@@ -16,9 +17,12 @@ use aklight_common::{BrokerId, RaftIndex};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::ReadPolicy;
 use tokio::time::{Instant, timeout};
 
+use super::campaign_limiter::{CampaignLimiter, Majority};
 use super::group::RaftGroup;
 use super::role::Role;
 use super::transport::{GroupId, Peer, RpcKind};
@@ -32,6 +36,13 @@ const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
 /// When an announcement ends, one follower campaigns at once and the others after this time. Their election timers have
 /// all expired, so they would otherwise split the vote.
 const CAMPAIGN_DELAY: Duration = Duration::from_millis(600);
+
+/// The time without a message of the leader after which a follower needs a permit. It is the length of the leader's lease,
+/// so the next update usually comes before the follower would campaign.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(450);
+
+/// How long a replica keeps its permit to campaign. That allows for several attempts.
+const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a leader that was quiescent waits for a majority to renew its lease. After that, Raft refuses the proposal.
 const LEASE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,8 +59,10 @@ pub(super) enum QuiescenceState {
     Announced(IdlePosition, Instant),
     QuiescentLeader(IdlePosition),
     QuiescentFollower(BrokerId),
-    /// The follower votes, and may campaign from this time on.
+    /// The follower votes. From this time on, it may campaign if it gets a permit.
     Resuming(Instant),
+    /// The replica has no leader, and has a permit to campaign until this time.
+    Campaigning(Majority, Instant),
 }
 
 /// Returns, for each group, whether the local replica has applied every committed entry. It takes one request to each
@@ -168,8 +181,11 @@ impl RaftGroup {
         now: Instant,
         announced: impl Fn(BrokerId) -> Option<IdlePosition>,
         reachable: &BTreeSet<BrokerId>,
+        campaigns: &mut CampaignLimiter,
     ) -> Option<IdlePosition> {
-        use QuiescenceState::{Active, Announced, QuiescentFollower, QuiescentLeader, Resuming};
+        use QuiescenceState::{
+            Active, Announced, Campaigning, QuiescentFollower, QuiescentLeader, Resuming,
+        };
         let applied = self.state.applied_position();
         let mut state = self.quiescence.lock();
         let new = match (self.role(), *state) {
@@ -182,6 +198,14 @@ impl RaftGroup {
                 Resuming(now + CAMPAIGN_DELAY)
             }
             (Role::Follower(_) | Role::NoLeader, Resuming(at)) if now < at => *state,
+            (Role::Follower(_) | Role::NoLeader, _) if !self.has_leader_contact() => match *state {
+                Campaigning(_, until) if now < until => *state,
+                Campaigning(..) => Resuming(now),
+                _ => match self.majority(reachable) {
+                    it if campaigns.try_acquire(it) => Campaigning(it, now + CAMPAIGN_TIMEOUT),
+                    _ => Resuming(now),
+                },
+            },
             (Role::Leader(_), Active(position, since)) if position == applied => match applied {
                 Some(position) if now >= since + IDLE_TIMEOUT && self.is_idle(reachable) => {
                     Announced(position, now)
@@ -194,11 +218,33 @@ impl RaftGroup {
             (Role::Leader(_), QuiescentLeader(position)) if Some(position) == applied => *state,
             _ => Active(applied, now),
         };
+        match *state {
+            Campaigning(majority, _) if new == *state => campaigns.keep(majority),
+            Campaigning(majority, _) => campaigns.release(majority),
+            _ => {}
+        }
         self.set_quiescence(&mut state, new);
         match new {
             Announced(position, _) | QuiescentLeader(position) => Some(position),
             _ => None,
         }
+    }
+
+    fn majority(&self, reachable: &BTreeSet<BrokerId>) -> Majority {
+        let voters = self.voters();
+        let responding =
+            voters.iter().filter(|id| **id == self.peers.me() || reachable.contains(id));
+        if 2 * responding.count() > voters.len() {
+            Majority::Reachable
+        } else {
+            Majority::Unreachable
+        }
+    }
+
+    fn has_leader_contact(&self) -> bool {
+        self.raft()
+            .and_then(|raft| raft.server_metrics().borrow_watched().last_leader_contact)
+            .is_some_and(|at| at.elapsed() < LEADER_TIMEOUT)
     }
 
     /// Whether every entry is committed, and every reachable replica has it.
