@@ -169,8 +169,13 @@ def test_a_new_replica_gets_no_uploaded_record_and_a_corrupt_object_is_an_error(
     for broker in cluster:
         assert "checksum" in broker.listing(f"FETCH|logs|0|{partition(broker)['id']}|1|0")[0]
     assert cluster[1].request("REGISTER_CONSUMER|reader|persistent").startswith("OK")
-    reset = cluster[1].http("/messages/consumers/reader/reset", json={"to": "2020-01-01T00:00:00Z"}, check=False)
-    assert reset.status == 503 and "checksum" in reset.text
+
+    def is_reset_refused():
+        reset = cluster[1].http("/messages/consumers/reader/reset", json={"to": "2020-01-01T00:00:00Z"}, check=False)
+        return reset.status == 503 and "checksum" in reset.text
+
+    # The status is 409 until the broker has noticed that the consumer's connection is closed.
+    wait_for(is_reset_refused)
     first.write_bytes(content)
     for broker in cluster:
         assert_readable(broker, range(100))

@@ -93,6 +93,13 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
             channels_without_consumer.join(", "),
             printable(consumers[0].id.as_bytes())
         );
+    } else if rows.is_empty() && consumers.iter().any(|it| external_channels(it) > 0) {
+        is_success = false;
+        anstream::eprintln!(
+            "No consumer has responded within {} s: check that its patterns include {}, and see its log",
+            DELIVERY_TIMEOUT.as_secs(),
+            actions::TOPIC
+        );
     } else if rows.is_empty() {
         is_success = false;
         anstream::eprintln!(
@@ -102,14 +109,16 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns the consumers that are running. If there are none, waits for a while, in case one is just starting.
+/// Returns the consumers that are running. If there are none, or one is just starting, waits for a while.
 async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
     let clock = SystemClock::new();
     let mut has_logged = false;
     loop {
         let mut consumers = fetch_consumers(client).await?;
         consumers.retain(|consumer| consumer.is_active);
-        if !consumers.is_empty()
+        // A new consumer writes its first status before it subscribes, and would miss a request in between.
+        let has_subscribed = |it: &ConsumerStatus| it.record["evaluating"] != false;
+        if !consumers.is_empty() && consumers.iter().all(has_subscribed)
             || u128::from(clock.monotonic_ms()) > CONSUMER_START_TIMEOUT.as_millis()
         {
             return Ok(consumers);
@@ -119,6 +128,11 @@ async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerS
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
+}
+
+/// Counts a consumer's channels without `console`, to which no test notification is sent.
+fn external_channels(consumer: &ConsumerStatus) -> usize {
+    consumer.channels().filter(|name| *name != "console").count()
 }
 
 /// Requests test notifications from the consumers, and waits for each result.
@@ -133,9 +147,6 @@ async fn request_tests(
         "ts": clock.wall_ms(), "action": "test", "rule": ALL_RULES, "match": "#", "by": by,
     });
     client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
-    // The channel `console` is not counted, because no test notification is sent to it.
-    let external_channels =
-        |consumer: &ConsumerStatus| consumer.channels().filter(|name| *name != "console").count();
     let expected: usize = consumers.iter().map(external_channels).sum();
     let start_ms = clock.monotonic_ms();
     loop {
