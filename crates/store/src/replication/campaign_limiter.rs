@@ -3,14 +3,14 @@
 //! Each vote is synced to the disk. If thousands of groups campaign at once, every election times out and is repeated,
 //! and the overload never ends.
 
-/// The number of permits. The elections of several brokers with this many fit into the shortest election timeout on a
-/// host with two cores (`tools/bench/scripts/partitions.py`).
+/// The number of permits for each [`QuorumStatus`]. With this many, six brokers with 10,000 partitions recover from a
+/// failure on two cores (`tools/bench/scripts/partitions.py`). Other values were not measured.
 const PERMITS_MAX: usize = 32;
 
 /// Whether the brokers of a majority of a group's voters respond. Each kind has its own permits, so that groups that
 /// probably cannot elect a leader do not delay the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Majority {
+pub(super) enum QuorumStatus {
     Reachable,
     Unreachable,
 }
@@ -19,7 +19,7 @@ pub(super) enum Majority {
 /// replica that is closed need not return its permit.
 #[derive(Default)]
 pub struct CampaignLimiter {
-    /// The permits that are in use, by [`Majority`].
+    /// The permits that are in use, by [`QuorumStatus`].
     held: [usize; 2],
     /// Those of them that were acquired or kept in this round.
     confirmed: [usize; 2],
@@ -27,22 +27,22 @@ pub struct CampaignLimiter {
 }
 
 impl CampaignLimiter {
-    pub(super) fn try_acquire(&mut self, majority: Majority) -> bool {
-        let is_free = self.held[majority as usize] < PERMITS_MAX;
+    pub(super) fn try_acquire(&mut self, quorum: QuorumStatus) -> bool {
+        let is_free = self.held[quorum as usize] < PERMITS_MAX;
         if is_free {
-            self.held[majority as usize] += 1;
-            self.keep(majority);
+            self.held[quorum as usize] += 1;
+            self.keep(quorum);
         }
-        self.has_waiters |= !is_free && majority == Majority::Reachable;
+        self.has_waiters |= !is_free && quorum == QuorumStatus::Reachable;
         is_free
     }
 
-    pub(super) const fn keep(&mut self, majority: Majority) {
-        self.confirmed[majority as usize] += 1;
+    pub(super) const fn keep(&mut self, quorum: QuorumStatus) {
+        self.confirmed[quorum as usize] += 1;
     }
 
-    pub(super) const fn release(&mut self, majority: Majority) {
-        self.held[majority as usize] = self.held[majority as usize].saturating_sub(1);
+    pub(super) const fn release(&mut self, quorum: QuorumStatus) {
+        self.held[quorum as usize] = self.held[quorum as usize].saturating_sub(1);
     }
 
     /// Returns whether a replica that could win an election is waiting for a permit.
@@ -53,13 +53,13 @@ impl CampaignLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::Majority::{Reachable, Unreachable};
+    use super::QuorumStatus::{Reachable, Unreachable};
     use super::*;
 
     #[test]
     fn a_permit_is_free_once_it_is_released_or_not_kept_for_a_round() {
-        let acquire_all = |limiter: &mut CampaignLimiter, majority| {
-            (0..1000).filter(|_| limiter.try_acquire(majority)).count()
+        let acquire_all = |limiter: &mut CampaignLimiter, quorum| {
+            (0..1000).filter(|_| limiter.try_acquire(quorum)).count()
         };
         let limiter = &mut CampaignLimiter::default();
         assert_eq!(acquire_all(limiter, Unreachable), PERMITS_MAX);

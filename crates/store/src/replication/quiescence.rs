@@ -22,7 +22,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::ReadPolicy;
 use tokio::time::{Instant, timeout};
 
-use super::campaign_limiter::{CampaignLimiter, Majority};
+use super::campaign_limiter::{CampaignLimiter, QuorumStatus};
 use super::group::RaftGroup;
 use super::role::Role;
 use super::transport::{GroupId, Peer, RpcKind};
@@ -62,7 +62,7 @@ pub(super) enum QuiescenceState {
     /// The follower votes. From this time on, it may campaign if it gets a permit.
     Resuming(Instant),
     /// The replica has no leader, and has a permit to campaign until this time.
-    Campaigning(Majority, Instant),
+    Campaigning(QuorumStatus, Instant),
 }
 
 /// Returns, for each group, whether the local replica has applied every committed entry. It takes one request to each
@@ -201,7 +201,7 @@ impl RaftGroup {
             (Role::Follower(_) | Role::NoLeader, _) if !self.has_leader_contact() => match *state {
                 Campaigning(_, until) if now < until => *state,
                 Campaigning(..) => Resuming(now),
-                _ => match self.majority(reachable) {
+                _ => match self.quorum_status(reachable) {
                     it if campaigns.try_acquire(it) => Campaigning(it, now + CAMPAIGN_TIMEOUT),
                     _ => Resuming(now),
                 },
@@ -219,8 +219,8 @@ impl RaftGroup {
             _ => Active(applied, now),
         };
         match *state {
-            Campaigning(majority, _) if new == *state => campaigns.keep(majority),
-            Campaigning(majority, _) => campaigns.release(majority),
+            Campaigning(quorum, _) if new == *state => campaigns.keep(quorum),
+            Campaigning(quorum, _) => campaigns.release(quorum),
             _ => {}
         }
         self.set_quiescence(&mut state, new);
@@ -230,14 +230,14 @@ impl RaftGroup {
         }
     }
 
-    fn majority(&self, reachable: &BTreeSet<BrokerId>) -> Majority {
+    fn quorum_status(&self, reachable: &BTreeSet<BrokerId>) -> QuorumStatus {
         let voters = self.voters();
         let responding =
             voters.iter().filter(|id| **id == self.peers.me() || reachable.contains(id));
         if 2 * responding.count() > voters.len() {
-            Majority::Reachable
+            QuorumStatus::Reachable
         } else {
-            Majority::Unreachable
+            QuorumStatus::Unreachable
         }
     }
 
