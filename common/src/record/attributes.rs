@@ -1,17 +1,19 @@
-//! The attributes of a record: its headers, flags for a null key or payload, and the timestamp that a Kafka producer
-//! has given it.
+//! The attributes of a record: its headers, flags for a null key or payload, the timestamp that a Kafka producer has
+//! given it, and the transaction that it belongs to.
 //!
 //! ```text
-//! attributes = flags [timestamp] header*
-//! flags      = one byte: 1 the key is null, 2 the payload is null, 4 has a timestamp
+//! attributes = flags [timestamp] [branch] header*
+//! flags      = one byte: 1 the key is null, 2 the payload is null, 4 has a timestamp, 8 has a branch
 //! timestamp  = varint: the 64 bits of a signed number of milliseconds since the Unix epoch
+//! branch     = varint: identifies the records of one transaction in one partition
 //! header     = name-length name value-length value     both lengths are varints
 //! ```
 //!
 //! Several headers of a record may have the same name. Headers keep their order. A record without attributes stores no
 //! byte for them.
 //!
-//! Only Kafka shows the timestamp. So [`RecordAttributes::is_none`] ignores it, and [`RecordAttributesBuf`] has none.
+//! Only Kafka shows the timestamp, and no protocol the branch. So [`RecordAttributes::is_none`] ignores both, and
+//! [`RecordAttributesBuf`] has neither.
 
 use super::body_reader::BodyReader;
 use crate::varint::put_varint;
@@ -19,13 +21,15 @@ use crate::varint::put_varint;
 const NULL_KEY: u8 = 1;
 const NULL_PAYLOAD: u8 = 2;
 const HAS_TIMESTAMP: u8 = 4;
+const HAS_BRANCH: u8 = 8;
+const NULLS: u8 = NULL_KEY | NULL_PAYLOAD;
 
 /// The encoded attributes of a record: its headers, whether the key or the payload is null, and the producer's
 /// timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordAttributes<'a>(&'a [u8]);
 
-/// An owned [`RecordAttributes`], without a timestamp.
+/// An owned [`RecordAttributes`], without a timestamp and a branch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordAttributesBuf(Vec<u8>);
 
@@ -38,10 +42,13 @@ impl<'a> RecordAttributes<'a> {
     pub(super) fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut rest = BodyReader(bytes);
         let flags = rest.byte()?;
-        if flags & !(NULL_KEY | NULL_PAYLOAD | HAS_TIMESTAMP) != 0 {
+        if flags & !(NULLS | HAS_TIMESTAMP | HAS_BRANCH) != 0 {
             return None;
         }
         if flags & HAS_TIMESTAMP != 0 {
+            rest.varint()?;
+        }
+        if flags & HAS_BRANCH != 0 {
             rest.varint()?;
         }
         while !rest.0.is_empty() {
@@ -51,11 +58,11 @@ impl<'a> RecordAttributes<'a> {
         Some(Self(bytes))
     }
 
-    /// Whether the record has no headers, and neither its key nor its payload is null. It may have a timestamp.
+    /// Whether the record has no headers, and neither its key nor its payload is null.
     #[inline]
     #[must_use]
     pub fn is_none(self) -> bool {
-        self.0.first().is_none_or(|flags| *flags == HAS_TIMESTAMP && self.header_bytes().is_empty())
+        self.0.first().is_none_or(|flags| flags & NULLS == 0 && self.header_bytes().is_empty())
     }
 
     /// Returns the producer's timestamp, in milliseconds since the Unix epoch. It can have any value.
@@ -73,6 +80,30 @@ impl<'a> RecordAttributes<'a> {
         buffer.clear();
         buffer.push(self.flags() | HAS_TIMESTAMP);
         put_varint(buffer, time_ms.cast_unsigned());
+        buffer.extend_from_slice(self.after_timestamp());
+        RecordAttributes(buffer)
+    }
+
+    /// Returns the branch of the transaction that the record belongs to, if it belongs to one.
+    #[inline]
+    #[must_use]
+    pub fn branch(self) -> Option<u64> {
+        if self.flags() & HAS_BRANCH == 0 {
+            return None;
+        }
+        BodyReader(self.after_timestamp()).varint()
+    }
+
+    /// Returns these attributes with the branch of a transaction, encoded in `buffer`. Releases before format version
+    /// 10 cannot read them.
+    #[must_use]
+    pub fn with_branch(self, branch: u64, buffer: &mut Vec<u8>) -> RecordAttributes<'_> {
+        buffer.clear();
+        buffer.push(self.flags() | HAS_BRANCH);
+        if let Some(time_ms) = self.timestamp_ms() {
+            put_varint(buffer, time_ms.cast_unsigned());
+        }
+        put_varint(buffer, branch);
         buffer.extend_from_slice(self.header_bytes());
         RecordAttributes(buffer)
     }
@@ -83,9 +114,19 @@ impl<'a> RecordAttributes<'a> {
     }
 
     #[inline]
+    fn after_timestamp(self) -> &'a [u8] {
+        self.skip_field(HAS_TIMESTAMP, self.0.get(1..).unwrap_or_default())
+    }
+
+    #[inline]
     fn header_bytes(self) -> &'a [u8] {
-        let rest = self.0.get(1..).unwrap_or_default();
-        if self.flags() & HAS_TIMESTAMP == 0 {
+        self.skip_field(HAS_BRANCH, self.after_timestamp())
+    }
+
+    /// Skips the varint at the beginning of `rest`, if `flag` says that it is there.
+    #[inline]
+    fn skip_field(self, flag: u8, rest: &'a [u8]) -> &'a [u8] {
+        if self.flags() & flag == 0 {
             return rest;
         }
         // Only the last byte of a varint is below 0x80.
@@ -131,7 +172,7 @@ impl<'a> RecordAttributes<'a> {
         if self.is_none() {
             return RecordAttributesBuf::default();
         }
-        RecordAttributesBuf([&[self.flags() & !HAS_TIMESTAMP][..], self.header_bytes()].concat())
+        RecordAttributesBuf([&[self.flags() & NULLS][..], self.header_bytes()].concat())
     }
 
     pub(super) const fn bytes(self) -> &'a [u8] {
@@ -188,6 +229,20 @@ mod tests {
         assert_eq!(encoded, [6, 0xac, 2, 1, b'a', 1, b'b']);
         assert_eq!(RecordAttributes::read(&[4]), None);
         assert_eq!(RecordAttributes::read(&[4, 0xac]), None);
+    }
+
+    #[test]
+    fn a_branch_is_stored_between_the_timestamp_and_the_headers() {
+        let (mut attributes, mut first, mut second) = Default::default();
+        let branch_only = RecordAttributes::NONE.with_branch(7, &mut first);
+        assert!(branch_only.is_none() && branch_only.branch() == Some(7));
+        RecordAttributesBuf::push(&mut attributes, "a", b"b");
+        let both = attributes.get().with_timestamp(300, &mut first).with_branch(129, &mut second);
+        assert_eq!(both.bytes(), [12, 0xac, 2, 0x81, 1, 1, b'a', 1, b'b']);
+        assert_eq!(RecordAttributes::read(both.bytes()), Some(both));
+        assert_eq!((both.timestamp_ms(), both.branch()), (Some(300), Some(129)));
+        assert_eq!(both.to_buf(), attributes);
+        assert_eq!(RecordAttributes::read(&[8]), None);
     }
 
     #[test]
