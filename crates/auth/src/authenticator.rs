@@ -311,6 +311,12 @@ impl Authenticator {
         }
     }
 
+    /// Whether the accounts are known, and none has this name.
+    #[must_use]
+    pub fn is_unknown_account(&self, name: &str) -> bool {
+        name != ROOT && self.state.snapshot().directory.is_some_and(|it| it.account(name).is_none())
+    }
+
     fn existing_name(&self, name: &str) -> Option<String> {
         let directory = self.state.snapshot().directory;
         let exists = name == ROOT || directory.is_some_and(|it| it.account(name).is_some());

@@ -42,6 +42,8 @@ pub enum SharedResource {
     Sessions,
     /// The memory for the members of Kafka groups.
     GroupMembers,
+    /// The size of the transactional ids and their open transactions.
+    Transactions,
     /// The connections to one port of a broker.
     Connections,
     /// The event streams of the web UI at a broker.
@@ -91,6 +93,11 @@ impl SharedResource {
             Self::GroupMembers => {
                 ("group_members", "bytes of members of Kafka groups", "stop some consumers")
             }
+            Self::Transactions => (
+                "transactions",
+                "bytes of transactional ids and open transactions",
+                "use the same ids again, or wait until some have been idle for an hour",
+            ),
             Self::Connections => (
                 "connections",
                 "connections to this port (--max-connections)",

@@ -30,7 +30,7 @@ use super::login::{self, begin_response, decode, send};
 use super::produce::{self, PendingProduce, ProduceRequest};
 use super::produce_cache::ProduceCache;
 use super::server::{KafkaClient, KafkaServer, LARGE_BYTES};
-use super::{admin, configs, groups, offsets, oversized, topics};
+use super::{admin, configs, groups, offsets, oversized, topics, transactions};
 
 /// The maximum length of a request in bytes. Clients send at most 1 MiB by default.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
@@ -68,6 +68,8 @@ pub async fn serve_connection(
     listener: usize,
 ) -> io::Result<()> {
     let (permit, store) = (connection.permit.clone(), server.shared.store.clone());
+    // This precedes the first response, so the client cannot have given up on the connection yet.
+    let position = server.connection_order.next(store.metadata_term());
     let (mut input, mut output) = server.shared.split(connection, frame_length);
     let mut login_timeout = LOGIN_TIMEOUT;
     if store.authenticator().allows_anonymous() {
@@ -81,7 +83,7 @@ pub async fn serve_connection(
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
     let (host, first_sequences) = (permit.peer_ip().to_string(), Default::default());
-    let client = KafkaClient { server, handle, listener, host, first_sequences };
+    let client = KafkaClient { server, handle, listener, host, first_sequences, position };
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
     let serving = async {
         let mut writing = Box::pin(write_responses(&client, queued, output));
@@ -304,7 +306,9 @@ async fn respond(
     out: &mut Encoder,
 ) -> io::Result<()> {
     match request {
-        Request::ListOffsets(requested) => fetch::list_offsets(client, requested, out).await,
+        Request::ListOffsets(isolation, requested) => {
+            fetch::list_offsets(client, isolation, requested, out).await
+        }
         Request::OffsetForLeaderEpoch(requested) => {
             fetch::offset_for_leader_epoch(client, requested, out).await
         }
@@ -324,11 +328,11 @@ async fn respond(
         Request::OffsetCommit(member, requested) => {
             offsets::commit(client, member, requested, out).await
         }
-        Request::OffsetFetch(group, requested) => {
-            offsets::fetch(client, group, requested, out).await
+        Request::OffsetFetch { group, topics, requires_stable } => {
+            offsets::fetch(client, group, topics, requires_stable, out).await
         }
-        Request::FindCoordinator { is_transactional } => {
-            groups::find_coordinator(client, is_transactional, out)
+        Request::FindCoordinator { transactional_id } => {
+            groups::find_coordinator(client, transactional_id, out).await
         }
         Request::JoinGroup(join) => groups::join(client, header.client_id, join, out).await,
         Request::SyncGroup(member, assignments) => {
@@ -339,8 +343,20 @@ async fn respond(
         Request::ListGroups => groups::list(client, out),
         Request::DescribeGroups(ids) => groups::describe(client, ids, out),
         Request::DeleteGroups(ids) => groups::delete(client, ids, out).await,
-        Request::InitProducerId { is_transactional } => {
-            produce::init_producer_id(is_transactional, out)
+        Request::InitProducerId { transactional_id, timeout_ms, current } => {
+            transactions::init_producer_id(client, transactional_id, timeout_ms, current, out).await
+        }
+        Request::AddPartitionsToTxn(transaction, requested) => {
+            transactions::add_partitions(client, transaction, requested, out).await
+        }
+        Request::AddOffsetsToTxn(transaction, group) => {
+            transactions::add_group(client, transaction, group, out).await
+        }
+        Request::TxnOffsetCommit(transaction, member, requested) => {
+            transactions::commit_offsets(client, transaction, member, requested, out).await?
+        }
+        Request::EndTxn { transaction, commits } => {
+            transactions::end(client, transaction, commits, out).await?
         }
         Request::ApiVersions { is_supported } => login::api_versions(is_supported, out),
         // Produce and Fetch are handled by the caller.

@@ -74,7 +74,7 @@ impl GroupMember {
 
     /// Returns the topics of a consumer. Its metadata begins with a version number and the list of its topics.
     fn topics(&self, protocol: &str) -> Option<BTreeSet<&str>> {
-        let mut reader = Decoder { rest: self.metadata(protocol)?.get(2..)?, version: 0 };
+        let mut reader = Decoder::new(self.metadata(protocol)?.get(2..)?);
         Some(reader.list(Decoder::string)?.collect())
     }
 
@@ -115,6 +115,12 @@ pub(super) struct ConsumerGroup {
     pub(super) members: Vec<GroupMember>,
     #[serde(skip)]
     pub(super) phase: GroupPhase,
+    /// Rises with each new generation, and whenever a static member is replaced.
+    #[serde(skip)]
+    pub(super) revision: u64,
+    /// The revision that the next coordinator would load.
+    #[serde(skip)]
+    pub(super) saved_revision: u64,
 }
 
 impl ConsumerGroup {
@@ -138,6 +144,7 @@ impl ConsumerGroup {
 
     fn begin_generation(&mut self, now_ms: u64) {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
+        self.revision += 1;
         let mut names = self.members.iter().take(1).flat_map(|leader| &leader.protocols);
         let shared =
             names.find(|(name, _)| self.members.iter().all(|it| it.metadata(name).is_some()));
@@ -188,17 +195,24 @@ impl ConsumerGroup {
         self.members.iter().position(|member| member.instance.as_deref() == Some(instance))
     }
 
+    /// Returns the position of a member in `members`.
+    fn position(&self, identity: MemberIdentity<'_>) -> Result<usize, ErrorCode> {
+        self.members.iter().position(|member| member.id == identity.member).ok_or_else(|| {
+            if self.static_member(identity).is_some() {
+                FENCED_INSTANCE_ID
+            } else {
+                UNKNOWN_MEMBER_ID
+            }
+        })
+    }
+
     /// Records that a member is alive, and returns its position in `members`.
     pub(super) fn touch(
         &mut self,
         identity: MemberIdentity<'_>,
         now_ms: u64,
     ) -> Result<usize, ErrorCode> {
-        let Some(index) = self.members.iter().position(|member| member.id == identity.member)
-        else {
-            let is_replaced = self.static_member(identity).is_some();
-            return Err(if is_replaced { FENCED_INSTANCE_ID } else { UNKNOWN_MEMBER_ID });
-        };
+        let index = self.position(identity)?;
         self.members[index].last_heartbeat_ms = now_ms;
         Ok(index)
     }
@@ -248,6 +262,7 @@ impl ConsumerGroup {
             {
                 let assignment = std::mem::take(&mut self.members[index].assignment);
                 self.members[index] = GroupMember { assignment, has_joined: false, ..member };
+                self.revision += 1;
                 return Ok(());
             }
             Some(index) => self.members[index] = member,
@@ -310,6 +325,19 @@ impl ConsumerGroup {
             GroupPhase::Syncing { .. } => Err(REBALANCE_IN_PROGRESS),
             _ => Ok(()),
         }
+    }
+
+    /// Checks that a producer may add offsets to its transaction. As in Kafka, it need not name a member, and the member
+    /// need not have its assignment yet.
+    pub(super) fn check_transactional_commit(
+        &self,
+        identity: MemberIdentity<'_>,
+    ) -> Result<(), ErrorCode> {
+        if identity.generation < 0 && identity.member.is_empty() && identity.instance.is_none() {
+            return Ok(());
+        }
+        self.position(identity)?;
+        if identity.generation == self.generation { Ok(()) } else { Err(ILLEGAL_GENERATION) }
     }
 }
 

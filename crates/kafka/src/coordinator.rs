@@ -1,6 +1,7 @@
 //! The groups that this broker coordinates, in memory.
 //!
-//! A stable group is also saved in the metadata. A new coordinator continues with it, so its members need not join
+//! A stable group is also saved in the metadata, before its members get their assignments.
+//! A new coordinator continues with it, so its members need not join
 //! again. There is no timer: each request checks the timeouts of its group, and a waiting request does so repeatedly.
 
 use std::collections::HashMap;

@@ -1,7 +1,7 @@
 //! Kafka's error codes, and the translation of the store's errors into them.
 
 use aklight_auth::AuthError;
-use aklight_store::StoreError;
+use aklight_store::{StoreError, TransactionError};
 
 /// An error code of Kafka's protocol.
 pub(super) type ErrorCode = i16;
@@ -40,7 +40,13 @@ pub(super) const UNSUPPORTED_FOR_MESSAGE_FORMAT: ErrorCode = 43;
 pub(super) const POLICY_VIOLATION: ErrorCode = 44;
 pub(super) const OUT_OF_ORDER_SEQUENCE_NUMBER: ErrorCode = 45;
 pub(super) const DUPLICATE_SEQUENCE_NUMBER: ErrorCode = 46;
+pub(super) const INVALID_PRODUCER_EPOCH: ErrorCode = 47;
+pub(super) const INVALID_TXN_STATE: ErrorCode = 48;
+pub(super) const INVALID_PRODUCER_ID_MAPPING: ErrorCode = 49;
+pub(super) const INVALID_TRANSACTION_TIMEOUT: ErrorCode = 50;
+pub(super) const CONCURRENT_TRANSACTIONS: ErrorCode = 51;
 pub(super) const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: ErrorCode = 53;
+pub(super) const OPERATION_NOT_ATTEMPTED: ErrorCode = 55;
 pub(super) const KAFKA_STORAGE_ERROR: ErrorCode = 56;
 pub(super) const SASL_AUTHENTICATION_FAILED: ErrorCode = 58;
 pub(super) const UNKNOWN_PRODUCER_ID: ErrorCode = 59;
@@ -50,6 +56,8 @@ pub(super) const UNSUPPORTED_COMPRESSION_TYPE: ErrorCode = 76;
 pub(super) const GROUP_MAX_SIZE_REACHED: ErrorCode = 81;
 pub(super) const FENCED_INSTANCE_ID: ErrorCode = 82;
 pub(super) const INVALID_RECORD: ErrorCode = 87;
+pub(super) const UNSTABLE_OFFSET_COMMIT: ErrorCode = 88;
+pub(super) const PRODUCER_FENCED: ErrorCode = 90;
 
 /// An error code with its reason. Only some responses have a field for the reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,18 +65,13 @@ pub(super) const INVALID_RECORD: ErrorCode = 87;
 pub struct KafkaError {
     pub(super) code: ErrorCode,
     pub(super) message: String,
+    /// The indexes of the records of a produced batch that have caused the error, if others have not (KIP-467).
+    pub(super) records: Vec<i32>,
 }
 
 impl KafkaError {
     pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
-    }
-
-    /// Returns the error for a transaction. With this code, clients fail without retrying.
-    pub(super) fn transactions_unsupported() -> Self {
-        let message =
-            "AKLight has no transactions: remove transactional.id, and use enable.idempotence";
-        Self::new(TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message)
+        Self { code, message: message.into(), records: Vec::new() }
     }
 }
 
@@ -90,6 +93,27 @@ impl From<StoreError> for KafkaError {
             StoreError::Refused(_) => POLICY_VIOLATION,
             StoreError::Unknown(_) => REQUEST_TIMED_OUT,
             StoreError::Busy(_) | StoreError::Internal(_) => KAFKA_STORAGE_ERROR,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+/// Translates the error of a request to the coordinator of transactions.
+impl From<TransactionError> for KafkaError {
+    fn from(error: TransactionError) -> Self {
+        let code = match &error {
+            TransactionError::UnknownProducer => INVALID_PRODUCER_ID_MAPPING,
+            TransactionError::Fenced => INVALID_PRODUCER_EPOCH,
+            TransactionError::InvalidState(_) => INVALID_TXN_STATE,
+            TransactionError::Concurrent => CONCURRENT_TRANSACTIONS,
+            TransactionError::NotCoordinator => NOT_COORDINATOR,
+            TransactionError::Store(StoreError::Denied(AuthError::Unavailable(_))) => {
+                COORDINATOR_NOT_AVAILABLE
+            }
+            TransactionError::Store(StoreError::Denied(_)) => TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+            TransactionError::Store(StoreError::Invalid(_)) => INVALID_REQUEST,
+            TransactionError::Store(StoreError::Refused(_)) => POLICY_VIOLATION,
+            TransactionError::Store(_) => COORDINATOR_NOT_AVAILABLE,
         };
         Self::new(code, error.to_string())
     }

@@ -3,19 +3,22 @@
 //! A client knows that it has read everything when its position equals the high watermark. A topic with a stream of its
 //! own has the offsets of its partitions. Any other topic shares them, so its high watermark is the offset after its
 //! own last record, or the client's position if no record follows it.
+//!
+//! The broker leaves out aborted records itself, and the end of a transaction takes no offset. So a client gets no list
+//! of aborted transactions, and a control batch only in place of aborted records at the end. A pattern is always read with the level `read_committed`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use aklight_common::limits::FETCH_WAIT_MS_MAX;
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
-use aklight_store::reading::ReadScope;
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_store::reading::{IsolationLevel, ReadScope};
 use aklight_store::{OffsetRange, PartitionView, StoreHandle};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::consume_budget;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::codec::batch::BatchEncoder;
+use super::codec::batch::{BatchEncoder, put_gap_batch};
 use super::codec::request::{FetchPartition, FetchRequest, ListOffsetsPartition, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{ErrorCode, KafkaError, NONE, NOT_LEADER_OR_FOLLOWER, OFFSET_OUT_OF_RANGE};
@@ -48,13 +51,36 @@ pub(super) struct FetchScanState {
 /// One attempt to build a Fetch response.
 struct FetchAttempt<'a> {
     client: &'a KafkaClient,
-    /// The high watermark of each partition before it was read.
-    ends: PartitionOffsets,
+    isolation: IsolationLevel,
+    /// The end of each partition for its reader's level, before it was read.
+    ends: BTreeMap<PartitionId, (IsolationLevel, Offset)>,
     /// The number of bytes of records that may still be added.
     remaining: usize,
     records: u64,
     /// Whether waiting would not improve the response.
     is_complete: bool,
+}
+
+/// The offsets that a response reports for a partition.
+#[derive(Clone, Copy)]
+struct ReportedOffsets {
+    start: Offset,
+    last_stable: Offset,
+    high_watermark: Offset,
+}
+
+impl ReportedOffsets {
+    /// Returns the offsets of a topic without an open transaction.
+    const fn stable(start: Offset, end: Offset) -> Self {
+        Self { start, last_stable: end, high_watermark: end }
+    }
+}
+
+impl TopicPartition {
+    /// Returns the level with which the partition is read for a client that has requested `isolation`.
+    const fn isolation(&self, isolation: IsolationLevel) -> IsolationLevel {
+        if self.is_exclusive { isolation } else { IsolationLevel::ReadCommitted }
+    }
 }
 
 /// Returns this broker's replica of a partition. It opens and closes replicas a moment after a change of the streams.
@@ -64,19 +90,6 @@ fn local_replica(handle: &StoreHandle, id: PartitionId) -> Result<PartitionView,
         .partition(id)
         .filter(|it| it.is_local)
         .ok_or_else(|| KafkaError::new(NOT_LEADER_OR_FOLLOWER, text))
-}
-
-/// Appends a batch without records, which moves a client's position beyond `offset`.
-fn put_empty_batch(out: &mut Vec<u8>, offset: u64) {
-    let (mut header, mut body) = (Encoder::new(0), Encoder::new(0));
-    // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
-    body.i16(0).i32(0).i64(-1).i64(-1).i64(-1).i16(-1).i32(-1).count(0);
-    let body = &body.bytes[4..];
-    // The length includes the three fields after it: the leader epoch, the magic byte and the checksum.
-    header.i64(offset.cast_signed()).count(9 + body.len());
-    header.i32(-1).i8(2).i32(crc32c::crc32c(body).cast_signed());
-    out.extend_from_slice(&header.bytes[4..]);
-    out.extend_from_slice(body);
 }
 
 impl FetchScanState {
@@ -101,9 +114,10 @@ impl FetchScanState {
                 client.server.fetch_budget.clone().try_acquire_many_owned(BYTES_MAX as u32).ok();
             let remaining = to_usize(fetch.bytes_max)
                 .clamp(1, if permit.is_some() { BYTES_MAX } else { BYTES_MIN });
-            let (mut found, ends) = (found.into_iter(), PartitionOffsets::default());
+            let (mut found, isolation, ends) =
+                (found.into_iter(), fetch.isolation, BTreeMap::new());
             let mut attempt =
-                FetchAttempt { client, ends, remaining, records: 0, is_complete: false };
+                FetchAttempt { client, isolation, ends, remaining, records: 0, is_complete: false };
             for (name, requested) in fetch.topics.clone() {
                 out.string(name).count(requested.len());
                 for (requested, found) in requested.zip(&mut found) {
@@ -141,11 +155,20 @@ impl FetchScanState {
         out: &mut Encoder,
     ) {
         let header_start = out.i32(index).bytes.len();
-        let put_header = |out: &mut Encoder, code, start: i64, end: i64, length: usize| {
-            out.i16(code).i64(end).i64(end).since(5).i64(start).count(0);
-            out.since(11).i32(-1).count(length);
-        };
-        put_header(out, NONE, 0, 0, 0);
+        let put_header =
+            |out: &mut Encoder, read: Result<ReportedOffsets, ErrorCode>, length: usize| {
+                let offsets = read.map(|it| {
+                    [it.high_watermark, it.last_stable, it.start].map(|it| it.0.cast_signed())
+                });
+                let [high_watermark, last_stable, start] = offsets.unwrap_or([-1; 3]);
+                out.i16(read.err().unwrap_or(NONE))
+                    .i64(high_watermark)
+                    .i64(last_stable)
+                    .since(5)
+                    .i64(start);
+                out.count(0).since(11).i32(-1).count(length);
+            };
+        put_header(out, Err(NONE), 0);
         if out.is_full() {
             attempt.is_complete = true;
             return;
@@ -166,15 +189,12 @@ impl FetchScanState {
         }
         let length = out.bytes.len() - records_start;
         attempt.remaining = attempt.remaining.saturating_sub(length);
-        let (start, end) =
-            read.as_ref().map_or((-1, -1), |it| (it.0.0.cast_signed(), it.1.0.cast_signed()));
         let mut header = Encoder::new(out.version);
-        put_header(&mut header, read.err().unwrap_or(NONE), start, end, length);
+        put_header(&mut header, read, length);
         out.bytes[header_start..records_start].copy_from_slice(&header.bytes[4..]);
     }
 
-    /// Appends about `remaining` bytes of records, starting at `offset`. Returns the log start offset and the high
-    /// watermark to report to the client.
+    /// Appends about `remaining` bytes of records, starting at `offset`.
     async fn read(
         &mut self,
         attempt: &mut FetchAttempt<'_>,
@@ -182,33 +202,47 @@ impl FetchScanState {
         offset: i64,
         remaining: usize,
         out: &mut Vec<u8>,
-    ) -> Result<(Offset, Offset), KafkaError> {
+    ) -> Result<ReportedOffsets, KafkaError> {
         let (handle, pattern, id) = (&attempt.client.handle, &found.pattern, found.id);
         let out_of_range = || KafkaError::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset");
         let offset = Offset(u64::try_from(offset).map_err(|_| out_of_range())?);
         if found.is_deleted {
-            return Ok((Offset(0), offset));
+            return Ok(ReportedOffsets::stable(Offset(0), offset));
         }
         let mut partition = local_replica(handle, id)?;
-        if offset > partition.end {
+        if offset > partition.high_watermark {
             // This broker catches up with the log before it refuses the offset. The client may have got the offset from
             // a broker whose replica is further ahead.
             Box::pin(handle.strict_read_barrier(ReadScope::Partitions(&[id]))).await?;
             partition = local_replica(handle, id)?;
-            if offset > partition.end {
+            if offset > partition.high_watermark {
                 return Err(out_of_range());
             }
         }
-        if !attempt.ends.contains(id) {
-            attempt.ends.set(id, partition.end);
-        }
+        let isolation = found.isolation(attempt.isolation);
+        let partition_end = partition.end_for(isolation);
+        attempt.ends.entry(id).or_insert((isolation, partition_end));
+        // `end` is where the topic ends for this client. It may be beyond the offsets that were read above.
+        let report = |start, end: Offset| match isolation {
+            _ if !found.is_exclusive => ReportedOffsets::stable(start, end),
+            IsolationLevel::ReadUncommitted => {
+                ReportedOffsets { start, last_stable: partition.end.min(end), high_watermark: end }
+            }
+            IsolationLevel::ReadCommitted => ReportedOffsets {
+                start,
+                last_stable: end,
+                high_watermark: partition.high_watermark.max(end),
+            },
+        };
         let is_pattern = pattern.as_literal().is_none();
         let scanned = self.scanned.get(&(pattern.clone(), id)).filter(|it| it.0 == offset);
         let from = scanned.map_or(offset, |it| it.1);
         // For a pattern, the bounds of the whole partition are used unless retention may have deleted requested
         // records. Computing the exact range would visit every matching topic.
-        let range = if is_pattern && from >= partition.start {
-            OffsetRange { start: partition.start, end: partition.end, lost_before: Offset(0) }
+        let range = if found.is_exclusive {
+            OffsetRange { start: partition.start, end: partition_end, lost_before: partition.start }
+        } else if is_pattern && from >= partition.start {
+            OffsetRange { start: partition.start, end: partition_end, lost_before: Offset(0) }
         } else {
             handle.offset_range(pattern, id).await?
         };
@@ -217,12 +251,13 @@ impl FetchScanState {
         }
         let (from, start) = (from.max(range.start), range.start.min(offset));
         if remaining == 0 {
-            return Ok((start, range.end.max(offset)));
+            return Ok(report(start, range.end.max(offset)));
         }
-        let (mut end, mut scanned_to, mut is_truncated) = (offset, partition.end.max(from), false);
+        let (mut end, mut scanned_to, mut is_truncated) = (offset, partition_end.max(from), false);
         if from < range.end {
             let mut batches = BatchEncoder::new(found.uses_log_append_time);
-            let (limit, filter) = (out.len() + remaining, handle.filter(pattern)?);
+            let (limit, filter) =
+                (out.len() + remaining, handle.filter(pattern)?.with_isolation(isolation));
             let initial_len = out.len();
             let reading = handle.read_from((id, from), &filter, |offset, record| {
                 // The first record is sent whatever its size, so that the client makes progress.
@@ -239,9 +274,9 @@ impl FetchScanState {
             if found.is_exclusive && local_replica(handle, id)?.start > offset {
                 return Err(out_of_range());
             }
-            // Compaction has removed the last records, and the client must still reach the high watermark.
+            // The last records are aborted or compacted, and the client must still reach the end.
             if found.is_exclusive && !is_truncated && end < scanned_to {
-                put_empty_batch(out, scanned_to.0 - 1);
+                put_gap_batch(out, scanned_to.0 - 1, local_replica(handle, id)?.has_transactions);
                 end = scanned_to;
             }
         }
@@ -252,7 +287,7 @@ impl FetchScanState {
             self.scanned.insert((pattern.clone(), id), (end, scanned_to));
         }
         attempt.is_complete |= is_truncated;
-        Ok((start, if is_truncated { range.end.max(scanned_to.next()) } else { end }))
+        Ok(report(start, if is_truncated { range.end.max(scanned_to.next()) } else { end }))
     }
 }
 
@@ -281,6 +316,7 @@ fn partition_ids(found: &[Result<TopicPartition, ErrorCode>]) -> Vec<PartitionId
 
 pub(super) async fn list_offsets(
     client: &KafkaClient,
+    isolation: IsolationLevel,
     topics: TopicList<'_, ListOffsetsPartition>,
     out: &mut Encoder,
 ) {
@@ -297,9 +333,14 @@ pub(super) async fn list_offsets(
                 Ok(_) if caught_up.is_err() => Err(NOT_LEADER_OR_FOLLOWER),
                 // A negative time stands for the start or the end. No record has any other time.
                 Ok(found) if found.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
-                Ok(found) => offset_for_timestamp(client, &found.pattern, found.id, time_ms)
-                    .await
-                    .map_err(|error| error.code),
+                Ok(found) => offset_for_timestamp(
+                    client,
+                    (&found.pattern, found.id),
+                    found.isolation(isolation),
+                    time_ms,
+                )
+                .await
+                .map_err(|error| error.code),
                 Err(code) => Err(code),
             };
             let (time_ms, offset) = result.unwrap_or((-1, -1));
@@ -310,7 +351,7 @@ pub(super) async fn list_offsets(
     }
 }
 
-/// Handles OffsetForLeaderEpoch. Clients see only committed records, so no record that they saw is ever truncated.
+/// Handles OffsetForLeaderEpoch. Clients see only replicated records, so no record that they saw is ever truncated.
 pub(super) async fn offset_for_leader_epoch(
     client: &KafkaClient,
     topics: TopicList<'_, i32>,
@@ -328,7 +369,7 @@ pub(super) async fn offset_for_leader_epoch(
         for (index, found) in requested.zip(&mut found) {
             let end = found.and_then(|found| {
                 let replica = caught_up.map(|()| client.handle.partition(found.id))?;
-                Ok(replica.map_or(0, |replica| replica.end.0.cast_signed()))
+                Ok(replica.map_or(0, |replica| replica.high_watermark.0.cast_signed()))
             });
             out.i16(end.err().unwrap_or(NONE)).i32(index).since(1).i32(0).i64(end.unwrap_or(-1));
         }

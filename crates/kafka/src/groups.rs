@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use aklight_auth::SharedResource;
-use aklight_net::framed::millis;
 pub(super) use aklight_store::client_formats::KAFKA_OFFSETS as OFFSETS;
 use aklight_store::client_formats::{KAFKA_MEMBERS as MEMBERS, kafka_members_renewal_ms};
-use aklight_store::{ClientState, ClientStateHandle, StoreError};
+use aklight_store::{ClientState, ClientStateHandle, StoreError, TransactionError};
 use tokio::time::timeout;
 
 use super::codec::request::{JoinGroupRequest, LeavingMember, MemberIdentity};
@@ -50,7 +49,7 @@ impl KafkaClient {
         self.handle.consumer_state(kind, group).map_err(group_error_code)
     }
 
-    fn check_coordinator(&self) -> Result<(), ErrorCode> {
+    pub(super) fn check_coordinator(&self) -> Result<(), ErrorCode> {
         let is_coordinator = self.coordinator().is_some_and(|node| node.id == self.own_node_id());
         if is_coordinator && !self.handle.stopping().is_cancelled() {
             return Ok(());
@@ -68,7 +67,11 @@ impl KafkaClient {
         let stored = self.handle.get_consumer_state(MEMBERS, id).map_err(group_error_code)?;
         self.check_coordinator()?;
         let load = || serde_json::from_str(&stored?.value).ok();
-        self.server.coordinator.with_group((self.handle.metadata_term(), id), load, action)
+        self.server.coordinator.with_group(
+            (self.server.shared.store.metadata_term(), id),
+            load,
+            action,
+        )
     }
 
     /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client retry.
@@ -98,26 +101,42 @@ impl KafkaClient {
         }
     }
 
-    /// Saves a group if it is stable, or deletes it if it has no members. If saving fails, the members have to join
-    /// again when another broker becomes the coordinator.
-    async fn save_members(&self, id: &str, stored: &ClientStateHandle) {
+    /// Saves a group if it is stable, or deletes it if it has no members. If there is no space for it, the saved group is
+    /// deleted too, and the members have to join again when another broker becomes the coordinator.
+    async fn save_members(&self, id: &str, stored: &ClientStateHandle) -> Result<(), ErrorCode> {
         let _guard = self.server.shared.lock_state(stored.key()).await;
-        let value = self.with_group(id, |group, _| {
-            let has_members = !group.members.is_empty();
-            if has_members && group.phase != GroupPhase::Stable {
-                // The former members stay saved, so that the group's offsets cannot be reset during the rebalance.
-                return Err(REBALANCE_IN_PROGRESS);
-            }
-            Ok(has_members.then(|| serde_json::to_string(group).ok()).flatten())
+        // This is read first, so that a former coordinator cannot replace what its successor has saved.
+        let old = stored.get();
+        let unsaved = self.with_group(id, |group, _| match group.phase {
+            _ if group.members.is_empty() => Ok(Some((group.revision, None))),
+            _ if group.saved_revision == group.revision => Ok(None),
+            GroupPhase::Stable => Ok(Some((group.revision, serde_json::to_string(group).ok()))),
+            // The former members stay saved, so that the group's offsets cannot be reset during the rebalance.
+            _ => Err(REBALANCE_IN_PROGRESS),
+        })?;
+        let Some((revision, value)) = unsaved.filter(|(_, value)| old.is_some() || value.is_some())
+        else {
+            return Ok(());
+        };
+        let new = value.map(|value| ClientState {
+            value,
+            keep_ms: MEMBERS_TTL_MS,
+            ..ClientState::default()
         });
-        let (Ok(value), old) = (value, stored.get()) else { return };
-        let keep_ms = MEMBERS_TTL_MS;
-        let new = value.map(|value| ClientState { value, keep_ms, ..ClientState::default() });
-        if old.as_ref().map(|it| &it.value) != new.as_ref().map(|it| &it.value)
-            && let Err(error) = stored.replace(old.as_deref(), new).await
-        {
-            tracing::debug!(%error, "the members of a group are not saved");
+        let is_saved = match stored.replace(old.as_deref(), new).await {
+            Err(StoreError::Busy(_) | StoreError::Invalid(_)) if old.is_none() => Ok(true),
+            Err(StoreError::Busy(_) | StoreError::Invalid(_)) => {
+                stored.replace(old.as_deref(), None).await
+            }
+            replaced => replaced,
+        };
+        if !is_saved.map_err(group_error_code)? {
+            return Err(NOT_COORDINATOR);
         }
+        self.with_group(id, |group, _| {
+            group.saved_revision = revision;
+            Ok(())
+        })
     }
 
     /// Saves a state again once it has the age `age_ms_max`, or half of its TTL has passed. Otherwise it could expire
@@ -136,21 +155,30 @@ impl KafkaClient {
         }
         Ok(())
     }
-
-    /// Returns how long committed offsets are kept without a member, in milliseconds.
-    pub(super) fn offsets_ttl_ms(&self) -> u64 {
-        millis(self.handle.consumer_expiry()).min(u64::MAX / 2)
-    }
 }
 
-pub(super) fn find_coordinator(client: &KafkaClient, is_transactional: bool, out: &mut Encoder) {
-    let found = match client.coordinator() {
-        _ if is_transactional => Err(KafkaError::transactions_unsupported()),
-        Some(node) => Ok(node),
-        None => {
-            Err(KafkaError::new(COORDINATOR_NOT_AVAILABLE, "the brokers are electing a leader"))
-        }
+pub(super) async fn find_coordinator(
+    client: &KafkaClient,
+    transactional_id: Option<&str>,
+    out: &mut Encoder,
+) {
+    // Of a transactional producer's requests, only this one has a response that can give the reason for a refusal.
+    let allowed = match transactional_id {
+        Some(id) => client.handle.transaction(id, &|| true).await.map(drop),
+        None => Ok(()),
     };
+    let allowed = allowed.map_err(|error| match error {
+        // librdkafka repeats the request after any other code, and never shows the reason.
+        StoreError::Invalid(text) => {
+            KafkaError::new(error::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, text)
+        }
+        error => TransactionError::from(error).into(),
+    });
+    let found = allowed.and_then(|()| {
+        let electing =
+            || KafkaError::new(COORDINATOR_NOT_AVAILABLE, "the brokers are electing a leader");
+        client.coordinator().ok_or_else(electing)
+    });
     let (code, text) = error::code_and_message(&found);
     out.throttle(1).i16(code).since(1).nullable_string(text);
     match &found {
@@ -272,11 +300,9 @@ pub(super) async fn sync(
         let sync =
             |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
         let assignment = client.wait_in_group(identity.group, sync).await?;
-        // The group is saved when its leader sends the assignments. It is also saved for a static member, because a
-        // restart changes that member's id without a rebalance.
-        if assignments.len() > 0 || identity.instance.is_some() {
-            client.save_members(identity.group, &stored).await;
-        }
+        // No member gets its partitions before the group is saved. The next coordinator would otherwise load an earlier
+        // generation, and accept the commits of these partitions' former owners.
+        client.save_members(identity.group, &stored).await?;
         Ok(assignment)
     };
     match synced.await {
@@ -326,7 +352,8 @@ pub(super) async fn leave(
             };
             Ok(members.clone().map(leave).collect::<Vec<_>>())
         })?;
-        client.save_members(group, &stored).await;
+        // A failure is ignored, because a saved member that has left expires at the next coordinator.
+        let _ = client.save_members(group, &stored).await;
         Ok(codes)
     };
     let (code, codes) = result.await.map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
@@ -392,11 +419,13 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
         let deleted = async {
             let (members, offsets) =
                 (client.state_handle(MEMBERS, id)?, client.state_handle(OFFSETS, id)?);
-            if client.with_group(id, |group, _| Ok(!group.members.is_empty()))? {
+            if client.with_group(id, |group, _| Ok(!group.members.is_empty()))?
+                || client.handle.has_pending_offsets(id)
+            {
                 return Err(NON_EMPTY_GROUP);
             }
             let had_members = members.get().is_some();
-            client.save_members(id, &members).await;
+            client.save_members(id, &members).await?;
             let _guard = client.server.shared.lock_state(offsets.key()).await;
             let Some(old) = offsets.get() else {
                 return if had_members { Ok(()) } else { Err(GROUP_ID_NOT_FOUND) };

@@ -1,14 +1,14 @@
-//! The server for the protocol of Apache Kafka (<https://kafka.apache.org/protocol>), in the versions without tagged
-//! fields.
+//! The server for the protocol of Apache Kafka (<https://kafka.apache.org/protocol>).
 //!
 //! ```text
-//! socket ─▶ codec ─▶ connection ─┬─ login      ApiVersions and SASL/PLAIN
-//!                                ├─ produce    record batches into the store (`first_sequence`, `produce_cache`)
-//!                                ├─ fetch      records of a topic or a pattern, and their offsets (`time_search`)
-//!                                ├─ topics     which topics exist, and their partitions
-//!                                ├─ admin      creates, changes and deletes topics (`configs`)
-//!                                ├─ groups     the group coordinator (`coordinator`, `consumer_group`)
-//!                                └─ offsets    committed offsets
+//! socket ─▶ codec ─▶ connection ─┬─ login         ApiVersions and SASL/PLAIN
+//!                                ├─ produce       record batches into the store (`first_sequence`, `produce_cache`)
+//!                                ├─ fetch         records of a topic or a pattern, and their offsets (`time_search`)
+//!                                ├─ topics        which topics exist, and their partitions
+//!                                ├─ admin         creates, changes and deletes topics (`configs`)
+//!                                ├─ groups        the group coordinator (`coordinator`, `consumer_group`)
+//!                                ├─ offsets       committed offsets
+//!                                └─ transactions  the coordinator of transactions
 //! ```
 //!
 //! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream. Responses
@@ -39,6 +39,7 @@ mod server;
 mod time_search;
 mod topic_names;
 mod topics;
+mod transactions;
 
 use std::sync::Arc;
 

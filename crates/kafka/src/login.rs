@@ -27,7 +27,8 @@ pub(super) fn decode(frame: &[u8]) -> io::Result<(RequestHeader<'_>, Request<'_>
 /// Begins the response to a request.
 pub(super) fn begin_response(header: RequestHeader<'_>) -> Encoder {
     let mut out = Encoder::new(header.version);
-    out.i32(header.correlation_id);
+    out.is_flexible = header.is_flexible;
+    out.i32(header.correlation_id).tagged_fields();
     out
 }
 

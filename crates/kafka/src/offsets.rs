@@ -5,7 +5,7 @@
 //! belongs to the topic. So a topic that is deleted and created again has no offsets. The store reads and resets
 //! the saved form too (`aklight_store::client_formats`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::{PartitionId, Pattern};
 use aklight_store::account_semaphore::AccountPermit;
@@ -15,7 +15,7 @@ use super::codec::request::{MemberIdentity, OffsetCommitPartition, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{
     self, COORDINATOR_NOT_AVAILABLE, ErrorCode, NONE, NOT_COORDINATOR, NOT_LEADER_OR_FOLLOWER,
-    OFFSET_METADATA_TOO_LARGE,
+    OFFSET_METADATA_TOO_LARGE, UNSTABLE_OFFSET_COMMIT,
 };
 use super::groups::OFFSETS;
 use super::server::{KafkaClient, LARGE_BYTES};
@@ -70,9 +70,19 @@ pub(super) async fn commit(
     topics: TopicList<'_, OffsetCommitPartition<'_>>,
     out: &mut Encoder,
 ) {
+    let (new, codes) = resolve_commit(client, topics.clone()).await;
+    let failure = save_offsets(client, identity, new).await.err();
+    put_commit_codes(topics, codes, failure, out.throttle(3));
+}
+
+/// Returns the offsets of a request that can be committed, and the error code of each of its partitions.
+pub(super) async fn resolve_commit(
+    client: &KafkaClient,
+    topics: TopicList<'_, OffsetCommitPartition<'_>>,
+) -> (GroupOffsets<u32>, Vec<ErrorCode>) {
     let (mut new, mut codes) = (GroupOffsets::<u32>::new(), Vec::new());
     let found = readable_partitions(client, topics.clone(), |it| it.index).await;
-    for (requested, found) in topics.clone().flat_map(|topic| topic.1).zip(found) {
+    for (requested, found) in topics.flat_map(|topic| topic.1).zip(found) {
         codes.push(match found {
             // This is the code after which clients repeat a commit.
             Err(NOT_LEADER_OR_FOLLOWER) => COORDINATOR_NOT_AVAILABLE,
@@ -85,14 +95,26 @@ pub(super) async fn commit(
             }
         });
     }
-    let (failure, mut codes) = (save_offsets(client, identity, new).await.err(), codes.into_iter());
-    out.throttle(3).count(topics.len());
+    (new, codes)
+}
+
+/// Writes the code of each partition of a commit, or `failure` for all of them.
+pub(super) fn put_commit_codes(
+    topics: TopicList<'_, OffsetCommitPartition<'_>>,
+    codes: Vec<ErrorCode>,
+    failure: Option<ErrorCode>,
+    out: &mut Encoder,
+) {
+    let mut codes = codes.into_iter();
+    out.count(topics.len());
     for (name, offsets) in topics {
         out.string(name).count(offsets.len());
         for (partition, code) in offsets.zip(&mut codes) {
-            out.i32(partition.index).i16(failure.unwrap_or(code));
+            out.i32(partition.index).i16(failure.unwrap_or(code)).tagged_fields();
         }
+        out.tagged_fields();
     }
+    out.tagged_fields();
 }
 
 async fn save_offsets(
@@ -115,7 +137,8 @@ async fn save_offsets(
         }
         serde_json::to_string(&offsets).unwrap_or_default()
     });
-    let new = ClientState { value, keep_ms: client.offsets_ttl_ms(), ..ClientState::default() };
+    let new =
+        ClientState { value, keep_ms: client.handle.offsets_ttl_ms(), ..ClientState::default() };
     match saved.replace(old.as_deref(), Some(new)).await {
         Ok(true) => Ok(()),
         // The saved offsets have changed since they were read. Only another coordinator can have done that.
@@ -124,45 +147,70 @@ async fn save_offsets(
     }
 }
 
-/// Handles OffsetFetch. Without a list of topics, it returns all offsets in topics that the client may read.
+/// Handles OffsetFetch. Without a list of topics, it returns all offsets in topics that the client may read. With
+/// `requires_stable`, an offset that a transaction may still change gets an error, after which clients repeat the request.
 pub(super) async fn fetch(
     client: &KafkaClient,
     group: &str,
     topics: Option<TopicList<'_, i32>>,
+    requires_stable: bool,
     out: &mut Encoder,
 ) {
     let refreshed = client.handle.refresh_states().await;
+    // In the other order, a transaction that commits in between would be missed by both reads.
+    let unstable =
+        if requires_stable { unstable_partitions(client, group) } else { BTreeSet::new() };
     let state = refreshed.and_then(|()| client.handle.get_consumer_state(OFFSETS, group));
     let state = state.map_err(error::group_error_code);
     let (failure, state) = (state.as_ref().err().copied(), state.unwrap_or_default());
     let permit = permit_for(client, state.as_deref()).await;
     run_with_permit(permit.as_ref(), || {
         let offsets = parse_offsets(client, state.as_deref(), |index, _| index);
-        put_offsets(client, &offsets, topics, failure, out);
+        put_offsets(client, (&offsets, &unstable), topics, failure, out);
     });
+}
+
+/// Returns the topic and the number of each partition in which the offset of a group is not stable.
+fn unstable_partitions(client: &KafkaClient, group: &str) -> BTreeSet<(String, i32)> {
+    let number = |(topic, id): (String, PartitionId)| {
+        let index = client
+            .handle
+            .topic_layout(&Pattern::new(&topic).ok()?)
+            .partitions
+            .binary_search(&id)
+            .ok()?;
+        Some((topic, index as i32))
+    };
+    client.handle.unstable_offsets(group).into_iter().filter_map(number).collect()
 }
 
 fn put_offsets(
     client: &KafkaClient,
-    offsets: &GroupOffsets<i32>,
+    (offsets, unstable): (&GroupOffsets<i32>, &BTreeSet<(String, i32)>),
     topics: Option<TopicList<'_, i32>>,
     failure: Option<ErrorCode>,
     out: &mut Encoder,
 ) {
-    let put = |out: &mut Encoder, index, found: Option<&(i64, String)>, code| {
-        let (offset, metadata) = found.map_or((-1, ""), |(offset, metadata)| (*offset, metadata));
-        out.i32(index).i64(offset).since(5).i32(-1).string(metadata).i16(code);
+    let put = |out: &mut Encoder, topic: Result<&str, ErrorCode>, index| {
+        let found = topic.and_then(|topic| match unstable.contains(&(topic.to_owned(), index)) {
+            true => Err(UNSTABLE_OFFSET_COMMIT),
+            false => Ok(offsets.get(topic).and_then(|it| it.get(&index))),
+        });
+        let (offset, metadata) =
+            found.unwrap_or(None).map_or((-1, ""), |(offset, metadata)| (*offset, metadata));
+        out.i32(index).i64(offset).since(5).i32(-1).string(metadata);
+        out.i16(found.err().unwrap_or(NONE)).tagged_fields();
     };
     out.throttle(3);
     if let Some(topics) = topics {
         out.count(topics.len());
         for (name, partitions) in topics {
             let pattern = authorize_read(client, name);
-            let committed = pattern.as_ref().ok().and_then(|pattern| offsets.get(pattern.as_str()));
-            let code = failure.or(pattern.err()).unwrap_or(NONE);
+            let topic =
+                failure.map_or(pattern.as_ref().map(Pattern::as_str).map_err(|code| *code), Err);
             out.string(name).count(partitions.len());
-            partitions
-                .for_each(|index| put(out, index, committed.and_then(|it| it.get(&index)), code));
+            partitions.for_each(|index| put(out, topic, index));
+            out.tagged_fields();
         }
     } else {
         let acl = client.handle.principal().acl().ok();
@@ -175,8 +223,9 @@ fn put_offsets(
         out.count(authorized_offsets.len());
         for (topic, partitions) in authorized_offsets {
             out.string(&to_kafka_name(topic)).count(partitions.len());
-            partitions.iter().for_each(|(index, found)| put(out, *index, Some(found), NONE));
+            partitions.keys().for_each(|index| put(out, Ok(topic), *index));
+            out.tagged_fields();
         }
     }
-    out.since(2).i16(failure.unwrap_or(NONE));
+    out.since(2).i16(failure.unwrap_or(NONE)).tagged_fields();
 }

@@ -1,4 +1,4 @@
-//! Produce and InitProducerId.
+//! Produce.
 //!
 //! The records of a request are passed to their partitions at once, and the response is built when they are stored. So
 //! a client can have several requests in flight. Requests that arrive together share one batch of the log in each
@@ -7,6 +7,9 @@
 //! Kafka numbers the records of an idempotent producer for each topic and partition. Each such pair is therefore a
 //! producer of its own in the store, which refuses gaps in its sequence numbers. `first_sequence` handles the producers
 //! that a partition may have evicted.
+//!
+//! The records of a transaction get its branch in their partition, by this broker's metadata. The partition's leader refuses
+//! them if that transaction has ended by the time they arrive.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +17,10 @@ use std::sync::Arc;
 use aklight_common::record::{ProducerSequence, Record};
 use aklight_common::{PartitionId, Pattern};
 use aklight_store::reading::ReadScope;
-use aklight_store::{AppendHandle, AppendOutcome, AppendResult, BatchWriter, run_blocking};
+use aklight_store::{
+    AppendHandle, AppendOutcome, AppendResult, BatchWriter, ProducerEpoch, RETAIN_HEADER,
+    run_blocking,
+};
 use tokio::task::consume_budget;
 
 use super::codec::batch::{BatchProducer, NO_TIMESTAMP, ProducedBatch};
@@ -22,8 +28,9 @@ use super::codec::decompress::too_large;
 use super::codec::request::{ProducePartition, Request, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{
-    self, DUPLICATE_SEQUENCE_NUMBER, INVALID_RECORD, INVALID_REQUIRED_ACKS, KAFKA_STORAGE_ERROR,
-    KafkaError, OUT_OF_ORDER_SEQUENCE_NUMBER, REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
+    self, DUPLICATE_SEQUENCE_NUMBER, INVALID_RECORD, INVALID_REQUIRED_ACKS, INVALID_TXN_STATE,
+    KAFKA_STORAGE_ERROR, KafkaError, NOT_LEADER_OR_FOLLOWER, OUT_OF_ORDER_SEQUENCE_NUMBER,
+    REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::login::decode;
 use super::produce_cache::{CachedTopic, ProduceCache};
@@ -35,9 +42,9 @@ use super::topics::{partition_at, refresh};
 /// which holds 32 MiB.
 const STORED_BYTES_MAX: usize = 24 << 20;
 
-/// Upper bounds for the log's overhead in bytes: for each record with its timestamp, and for each batch. The overhead
+/// Upper bounds for the log's overhead in bytes: for each record with its timestamp and branch, and for each batch. The overhead
 /// of a batch holds the names of its topic and its producer.
-const RECORD_COST: usize = 36;
+const RECORD_COST: usize = 46;
 const BATCH_COST: usize = 400;
 
 /// Kafka's sequence numbers wrap around to 0 after this many records.
@@ -50,7 +57,7 @@ const ITEM_BYTES: usize = 512;
 pub(super) struct ProduceRequest<'a> {
     version: i16,
     correlation_id: i32,
-    is_transactional: bool,
+    transactional_id: Option<&'a str>,
     acks: i16,
     topics: TopicList<'a, ProducePartition<'a>>,
     frame_bytes: usize,
@@ -62,10 +69,10 @@ pub(super) struct ProduceRequest<'a> {
 impl<'a> ProduceRequest<'a> {
     /// Decodes a frame. Returns `None` if it is another request.
     pub(super) fn decode(frame: &'a [u8]) -> io::Result<Option<Self>> {
-        let (header, Request::Produce { is_transactional, acks, topics }) = decode(frame)? else {
+        let (header, Request::Produce { transactional_id, acks, topics }) = decode(frame)? else {
             return Ok(None);
         };
-        let (mut pending_bytes, mut is_compressed) = (0, false);
+        let (mut pending_bytes, mut is_compressed) = (transactional_id.map_or(0, str::len), false);
         for (name, mut partitions) in topics.clone() {
             pending_bytes += name.len() + (1 + partitions.len()) * ITEM_BYTES;
             is_compressed |= partitions.any(|it| ProducedBatch::is_compressed(it.batch));
@@ -73,7 +80,7 @@ impl<'a> ProduceRequest<'a> {
         Ok(Some(Self {
             version: header.version,
             correlation_id: header.correlation_id,
-            is_transactional,
+            transactional_id,
             acks,
             topics,
             frame_bytes: frame.len(),
@@ -94,6 +101,46 @@ struct Destination {
     partition: PartitionId,
     requires_key: bool,
     uses_log_append_time: bool,
+    /// The transaction of the records, and its branch in the partition.
+    transaction: Option<(BatchTransaction, u64)>,
+}
+
+/// The transaction that a Kafka batch belongs to.
+#[derive(Clone)]
+struct BatchTransaction {
+    id: Arc<str>,
+    producer: ProducerEpoch,
+}
+
+impl BatchTransaction {
+    /// Returns the branch of the transaction in a partition. An error is confirmed with current metadata. `refreshed` caches
+    /// the result of catching up with it.
+    async fn branch(
+        &self,
+        client: &KafkaClient,
+        partition: PartitionId,
+        refreshed: &mut Option<Result<(), KafkaError>>,
+    ) -> Result<u64, KafkaError> {
+        let find = || client.handle.transaction_branch(&self.id, self.producer, partition);
+        if let Ok(branch) = find() {
+            return Ok(branch);
+        }
+        client.handle.authorize_transactional_write(partition)?;
+        refresh_once(client, refreshed).await?;
+        Ok(find()?)
+    }
+}
+
+async fn refresh_once(
+    client: &KafkaClient,
+    refreshed: &mut Option<Result<(), KafkaError>>,
+) -> Result<(), KafkaError> {
+    match refreshed {
+        Some(result) => result.clone(),
+        None => {
+            refreshed.insert(client.handle.refresh_states().await.map_err(KafkaError::from)).clone()
+        }
+    }
 }
 
 /// A Kafka batch that is not decoded yet.
@@ -114,6 +161,7 @@ struct BatchPosition {
     /// The id of an idempotent producer in the store, and the store's sequence number of the last record.
     producer: Option<(Arc<str>, u64)>,
     uses_log_append_time: bool,
+    transaction: Option<BatchTransaction>,
 }
 
 type BatchResult = Result<BatchPosition, KafkaError>;
@@ -144,8 +192,8 @@ struct BatchAppender<'a> {
     client: &'a KafkaClient,
     cache: &'a mut ProduceCache,
     writer: BatchWriter,
-    /// The attributes of the last record.
-    attributes: Vec<u8>,
+    /// The attributes of the last record: with its timestamp, and also with its branch.
+    attributes: [Vec<u8>; 2],
     /// The index of the current request, and what is left of its size limit.
     request: usize,
     remaining: usize,
@@ -180,7 +228,7 @@ pub(super) async fn begin(
         client,
         cache,
         writer: client.handle.writer(),
-        attributes: Vec::new(),
+        attributes: Default::default(),
         request: 0,
         remaining: STORED_BYTES_MAX,
         bytes: 0,
@@ -212,13 +260,14 @@ async fn route<'a>(
     let enabled = handle.enable_client_states().await.map_err(KafkaError::from);
     cache.refresh(handle);
     let mut batches = Vec::with_capacity(requests.len());
-    let mut refreshed: Option<Result<(), KafkaError>> = None;
+    let (mut refreshed, mut refreshed_transactions): (Option<Result<(), KafkaError>>, _) =
+        (None, None);
     for request in requests {
         let is_small = request.is_small();
-        let ProduceRequest { version, correlation_id, is_transactional, acks, topics, .. } =
+        let ProduceRequest { version, correlation_id, transactional_id, acks, topics, .. } =
             request;
+        let transactional_id = transactional_id.map(Arc::<str>::from);
         let allowed = match acks {
-            _ if is_transactional => Err(KafkaError::transactions_unsupported()),
             -1..=1 => enabled.clone(),
             _ => Err(KafkaError::new(INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1")),
         };
@@ -242,6 +291,20 @@ async fn route<'a>(
                     let caught_up = refreshed.clone().unwrap_or(Ok(()));
                     destination = caught_up.and_then(|()| find_destination(client, &topic, index));
                 }
+                let producer = ProducedBatch::transactional_producer(batch);
+                if transactional_id.is_some() || producer.is_some() {
+                    let transaction = transactional_id
+                        .clone()
+                        .zip(producer)
+                        .map(|(id, producer)| BatchTransaction { id, producer });
+                    destination = Box::pin(with_transaction(
+                        client,
+                        destination,
+                        transaction,
+                        &mut refreshed_transactions,
+                    ))
+                    .await;
+                }
                 batches.push(RoutedBatch { request, index, destination, bytes: batch });
             }
             if !is_small {
@@ -250,6 +313,21 @@ async fn route<'a>(
         }
     }
     batches
+}
+
+async fn with_transaction(
+    client: &KafkaClient,
+    destination: Result<Destination, KafkaError>,
+    transaction: Option<BatchTransaction>,
+    refreshed: &mut Option<Result<(), KafkaError>>,
+) -> Result<Destination, KafkaError> {
+    let (destination, text) = (
+        destination?,
+        "a request must have a transactional id exactly if its batches are transactional",
+    );
+    let transaction = transaction.ok_or_else(|| KafkaError::new(INVALID_TXN_STATE, text))?;
+    let branch = transaction.branch(client, destination.partition, refreshed).await?;
+    Ok(Destination { transaction: Some((transaction, branch)), ..destination })
 }
 
 /// Returns a retriable error.
@@ -268,6 +346,7 @@ fn find_destination(
         partition: partition_at(layout, index)?,
         requires_key: layout.is_compacted && layout.is_exclusive,
         uses_log_append_time: uses_log_append_time(&client.handle, layout),
+        transaction: None,
     })
 }
 
@@ -287,24 +366,35 @@ impl BatchAppender<'_> {
     }
 
     fn add_records(&mut self, destination: &Destination, bytes: &[u8]) -> BatchResult {
-        let Destination { ref topic, partition, requires_key, uses_log_append_time } = *destination;
+        let Destination { ref topic, partition, requires_key, uses_log_append_time, .. } =
+            *destination;
+        let (transaction, branch) = destination.transaction.clone().unzip();
         let remaining = self.remaining.checked_sub(BATCH_COST).ok_or_else(too_large)?;
         // An invalid batch uses up the request's whole size limit, which prevents endless decompression.
         let batch = ProducedBatch::parse(bytes, remaining).inspect_err(|_| self.remaining = 0)?;
-        let mut cost = batch.size();
+        let (mut cost, mut index, mut without_key) = (batch.size(), 0, Vec::new());
         let checked = batch.for_each(|entry| {
             cost += RECORD_COST + entry.attributes.size();
-            if requires_key && entry.key.is_none() {
-                let text = "the topic is compacted: give each record a key";
+            if requires_key && entry.key.is_none() && cost <= remaining {
+                without_key.push(index);
+            }
+            index += 1;
+            if branch.is_some() && entry.attributes.header(RETAIN_HEADER).is_some() {
+                let text = format!("a transaction cannot retain a record for MQTT: remove the header {RETAIN_HEADER}");
                 return Err(KafkaError::new(INVALID_RECORD, text));
             }
             Ok(())
         });
         self.remaining = remaining.saturating_sub(cost.max(batch.decompress_cost));
         checked.and_then(|()| if cost <= remaining { Ok(()) } else { Err(too_large()) })?;
+        if !without_key.is_empty() {
+            let error =
+                KafkaError::new(INVALID_RECORD, "the topic is compacted: give each record a key");
+            return Err(KafkaError { records: without_key, ..error });
+        }
         if self.client.handle.is_remote(partition) {
             return Err(KafkaError::new(
-                error::NOT_LEADER_OR_FOLLOWER,
+                NOT_LEADER_OR_FOLLOWER,
                 "the partition is on other brokers",
             ));
         }
@@ -319,10 +409,13 @@ impl BatchAppender<'_> {
                 *next += 1;
                 ProducerSequence { producer, sequence: *next }
             });
+            let [first_buffer, second_buffer] = &mut self.attributes;
             let attributes = match entry.timestamp_ms.filter(|_| !uses_log_append_time) {
-                Some(time_ms) => entry.attributes.with_timestamp(time_ms, &mut self.attributes),
+                Some(time_ms) => entry.attributes.with_timestamp(time_ms, first_buffer),
                 None => entry.attributes,
             };
+            let attributes =
+                branch.map_or(attributes, |branch| attributes.with_branch(branch, second_buffer));
             let record = Record::new(topic.as_str(), entry.key.unwrap_or_default(), entry.payload);
             self.writer.add_to_partition(partition, &Record { sequence, attributes, ..record })?;
             Ok(())
@@ -335,7 +428,7 @@ impl BatchAppender<'_> {
         }
         added?;
         let (count, producer) = (batch.count, sequence);
-        Ok(BatchPosition { partition, first, count, producer, uses_log_append_time })
+        Ok(BatchPosition { partition, first, count, producer, uses_log_append_time, transaction })
     }
 
     /// Returns the store's id for a producer, and the store's sequence number before the batch.
@@ -378,7 +471,7 @@ impl PendingProduce {
         }
         let (mut topics, mut batches) = (topics.into_iter(), batches.into_iter());
         let (stats, mut is_caught_up) = (client.server.shared.store.stats(), None);
-        let mut out = Encoder::new(0);
+        let (mut out, mut refreshed) = (Encoder::new(0), None);
         out.bytes.clear();
         for PendingRequest { version, correlation_id, expects_response, topic_count } in requests {
             let (start, mut first_error) = (out.bytes.len(), None);
@@ -397,6 +490,14 @@ impl PendingProduce {
                                 confirm_gap(client, &added, &partitions, &mut is_caught_up);
                             Box::pin(confirming).await?;
                         }
+                        if let Some(transaction) = &added.transaction
+                            && offset.as_ref().is_err_and(|it| it.code == NOT_LEADER_OR_FOLLOWER)
+                        {
+                            // The leader may have refused the batch because its transaction has ended.
+                            Box::pin(refresh_once(client, &mut refreshed)).await?;
+                            Box::pin(transaction.branch(client, added.partition, &mut refreshed))
+                                .await?;
+                        }
                         let offset = offset?;
                         stats.records_stored.inc_by(added.count.into());
                         if let Some((producer, _)) = added.producer {
@@ -412,7 +513,16 @@ impl PendingProduce {
                     out.i32(index).i16(code).i64(offset).since(2).i64(time_ms);
                     // Without a log start offset, the Java client repeats a batch for ever after this error.
                     let log_start = if code == error::UNKNOWN_PRODUCER_ID { 0 } else { -1 };
-                    out.since(5).i64(log_start).since(8).count(0).since(8).nullable_string(text);
+                    let records = stored.as_ref().err().map_or(&[][..], |it| &it.records);
+                    out.since(5).i64(log_start).since(8).count(records.len());
+                    for (position, record) in records.iter().enumerate() {
+                        // A reason for each record could make the response larger than the request.
+                        out.since(8)
+                            .i32(*record)
+                            .since(8)
+                            .nullable_string(text.filter(|_| position == 0));
+                    }
+                    out.since(8).nullable_string(text);
                     let error = stored.err().filter(|it| it.code != DUPLICATE_SEQUENCE_NUMBER);
                     first_error = first_error.or(error);
                 }
@@ -490,15 +600,6 @@ fn base_offset(
             Err(KafkaError::new(DUPLICATE_SEQUENCE_NUMBER, "the batch was stored before"))
         }
         _ => Err(unknown()),
-    }
-}
-
-/// Handles InitProducerId. The id is random, so no broker has to remember it.
-pub(super) fn init_producer_id(is_transactional: bool, out: &mut Encoder) {
-    if is_transactional {
-        out.throttle(0).i16(KafkaError::transactions_unsupported().code).i64(-1).i16(-1);
-    } else {
-        out.throttle(0).i16(error::NONE).i64(rand::random::<i64>() & i64::MAX).i16(0);
     }
 }
 

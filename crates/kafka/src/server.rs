@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::coordinator::GroupCoordinator;
 use super::first_sequence::FirstSequences;
 use super::time_search::TimeIndexes;
+use super::transactions::{ConnectionOrder, ConnectionPosition};
 
 /// The memory that all connections may use for large Fetch responses, in bytes.
 const FETCH_BUDGET_BYTES: usize = 128 << 20;
@@ -46,6 +47,7 @@ pub struct KafkaServer {
     pub(super) decompressions: AccountSemaphore,
     pub(super) large_groups: AccountSemaphore,
     pub(super) time_indexes: TimeIndexes,
+    pub(super) connection_order: ConnectionOrder,
     /// For each listener of this broker, the `host:port` advertised to clients.
     advertised: Vec<String>,
 }
@@ -63,6 +65,7 @@ impl KafkaServer {
             decompressions: AccountSemaphore::new(DECOMPRESSIONS_MAX, ACCOUNT_DECOMPRESSIONS_MAX),
             large_groups: AccountSemaphore::new(LARGE_GROUPS_MAX, 1),
             time_indexes: TimeIndexes::default(),
+            connection_order: ConnectionOrder::default(),
             advertised,
         })
     }
@@ -87,6 +90,7 @@ pub(super) struct KafkaClient {
     /// The client's IP address.
     pub(super) host: String,
     pub(super) first_sequences: Mutex<FirstSequences>,
+    pub(super) position: ConnectionPosition,
 }
 
 /// A broker's id, and the address at which a client reaches it.
@@ -104,8 +108,18 @@ impl KafkaClient {
     /// Returns the live brokers that serve Kafka clients, ordered by id. Each address is that of the listener with the
     /// same index as the client's listener. So a client outside a container network gets the outside addresses.
     pub(super) fn nodes(&self) -> Vec<KafkaNode> {
+        self.to_nodes(self.handle.kafka_addresses(false))
+    }
+
+    /// Returns the brokers for a Metadata response. An account with transactional ids also gets the dead ones: from 2.10 on,
+    /// librdkafka waits forever for the coordinator of a transaction's offsets if that is no longer listed (its issue 5511).
+    /// Other accounts do not, because tools that ask all brokers, as for a list of groups, wait for the dead ones.
+    pub(super) fn listed_nodes(&self) -> Vec<KafkaNode> {
+        self.to_nodes(self.handle.kafka_addresses(self.handle.has_transactional_ids()))
+    }
+
+    fn to_nodes(&self, mut brokers: Vec<(BrokerId, Vec<String>)>) -> Vec<KafkaNode> {
         let own_id = self.handle.broker_and_leader().0;
-        let mut brokers = self.handle.kafka_addresses();
         // The metadata may not have this broker's current addresses yet.
         brokers.retain(|(id, _)| *id != own_id);
         brokers.push((own_id, self.server.advertised.clone()));
@@ -118,12 +132,13 @@ impl KafkaClient {
         brokers.into_iter().filter_map(node).collect()
     }
 
-    /// Returns the coordinator of all groups: the leader of the metadata, or the first broker that serves Kafka clients
+    /// Returns the coordinator of all groups and transactions: the leader of the metadata, or the first broker that serves Kafka clients
     /// if the leader does not.
     pub(super) fn coordinator(&self) -> Option<KafkaNode> {
-        let (leader, mut nodes) = (node_id(self.handle.broker_and_leader().1?), self.nodes());
-        let index = nodes.iter().position(|node| node.id == leader).unwrap_or_default();
-        (index < nodes.len()).then(|| nodes.swap_remove(index))
+        let leader = node_id(self.handle.broker_and_leader().1?);
+        // Also if the leader seems dead from here: this broker would otherwise be a second coordinator.
+        let all = self.to_nodes(self.handle.kafka_addresses(true));
+        all.into_iter().find(|node| node.id == leader).or_else(|| self.nodes().into_iter().next())
     }
 
     pub(super) fn own_node_id(&self) -> i32 {

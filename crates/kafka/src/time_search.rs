@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_store::reading::IsolationLevel;
 use aklight_store::{CreateTimeRange, StoreHandle, TopicLayout};
 use parking_lot::Mutex;
 
@@ -137,13 +138,16 @@ impl TimeIndexes {
 /// there is none.
 pub(super) async fn offset_for_timestamp(
     client: &KafkaClient,
-    pattern: &Pattern,
-    partition: PartitionId,
+    (pattern, partition): (&Pattern, PartitionId),
+    isolation: IsolationLevel,
     time_ms: i64,
 ) -> Result<(i64, i64), KafkaError> {
     let (handle, indexes) = (&client.handle, &client.server.time_indexes);
     indexes.remove_deleted(handle);
-    let range = handle.offset_range(pattern, partition).await?;
+    let mut range = handle.offset_range(pattern, partition).await?;
+    if isolation == IsolationLevel::ReadUncommitted {
+        range.end = handle.partition(partition).map_or(range.end, |it| it.high_watermark);
+    }
     match time_ms {
         LATEST => return Ok((NO_TIMESTAMP, range.end.0.cast_signed())),
         EARLIEST => return Ok((NO_TIMESTAMP, range.start.0.cast_signed())),
@@ -151,7 +155,8 @@ pub(super) async fn offset_for_timestamp(
         ..0 => return Err(KafkaError::new(UNSUPPORTED_VERSION, "unknown sentinel timestamp")),
         _ => {}
     }
-    let (filter, mut from, mut found) = (handle.filter(pattern)?, range.start, None);
+    let (filter, mut from, mut found) =
+        (handle.filter(pattern)?.with_isolation(isolation), range.start, None);
     while found.is_none() && from < range.end {
         let candidates = indexes.find(handle, partition, from..range.end, time_ms).await?;
         let Some(Range { start, end }) = candidates else { break };

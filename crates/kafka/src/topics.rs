@@ -253,9 +253,9 @@ pub(super) async fn metadata(
         Some(names) => find_topics(client, names, auto_create).await,
         None => list_topics(client).await,
     };
-    let (nodes, own_id) = (client.nodes(), client.own_node_id());
-    out.throttle(3).count(nodes.len());
-    for node in &nodes {
+    let (nodes, listed, own_id) = (client.nodes(), client.listed_nodes(), client.own_node_id());
+    out.throttle(3).count(listed.len());
+    for node in &listed {
         out.i32(node.id).string(&node.host).i32(node.port).since(1).nullable_string(None);
     }
     out.since(2).string(&client.server.shared.store.cluster_name());

@@ -35,6 +35,14 @@ const DISK_ERROR_FILE: &str = "disk_error";
 /// The file that holds a copy of the table of streams (see `node/streams.rs`).
 pub const STREAMS_FILE: &str = "streams.json";
 
+/// The file that a backup locks while it determines the ends of the logs. The broker writes no marker of a transaction
+/// meanwhile, because the backup could have it without the decision. The file is in the directory of the metadata's log,
+/// and exists from the first marker on.
+pub const BACKUP_LOCK_FILE: &str = "backup.lock";
+
+/// The directory of the metadata's log.
+pub const METADATA_DIR: &str = "metadata.log";
+
 /// The name of the file that identifies the broker of a data directory. Every broker's directory has one.
 pub const IDENTITY_FILE: &str = "broker.json";
 
@@ -47,7 +55,7 @@ pub fn is_expected_entry(name: &str) -> bool {
         STREAMS_FILE,
         SECRET_FILE,
         SETTINGS_SECRET_FILE,
-        "metadata.log",
+        METADATA_DIR,
         "partition_",
     ]
     .iter()
@@ -330,7 +338,7 @@ impl DataDir {
     }
 
     pub fn metadata(&self) -> PathBuf {
-        self.dir.join("metadata.log")
+        self.dir.join(METADATA_DIR)
     }
 
     /// Checks that the directory of a log still exists. Other brokers rely on the log, so a lost log must not be

@@ -10,7 +10,9 @@ use aklight_common::{BrokerId, PartitionId};
 use aklight_log::{Disk, read_checkpoint};
 
 use crate::base::{BaseDir, PartitionBase};
-use crate::data_dir::{BrokerIdentity, IDENTITY_FILE, partition_of_dir, read, read_saved_streams};
+use crate::data_dir::{
+    BrokerIdentity, IDENTITY_FILE, METADATA_DIR, partition_of_dir, read, read_saved_streams,
+};
 use crate::metadata::read_streams;
 use crate::partition::series::block_file;
 use crate::partition::{base_manifest, series_manifest};
@@ -38,7 +40,7 @@ impl LogInventory {
             .ok()
             .and_then(|it| serde_json::from_slice::<BrokerIdentity>(&it).ok());
         let broker = BrokerId(identity.map_or(0, |it| it.broker));
-        Self { saved, current: read_streams(disk, &dir.join("metadata.log"), clock).ok(), broker }
+        Self { saved, current: read_streams(disk, &dir.join(METADATA_DIR), clock).ok(), broker }
     }
 
     /// Whether the broker is known to have created a log. Otherwise the log may be missing or incomplete.

@@ -60,8 +60,9 @@ pub use error::{LogGap, StoreError};
 pub use handle::{
     ClientStateHandle, ClientStateWatch, CreateTimeRange, OffsetRange, OutgoingMessage,
     PartitionView, QueueHandle, RegisteredConsumer, StartPosition, StateOwnerGuard, StoreHandle,
-    TimeRangeReader, TopicLayout,
+    TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader, TopicLayout, TransactionError, TransactionHandle,
 };
+pub use metadata::transactions::{GroupOffsets, ProducerEpoch};
 pub use metadata::{ClientState, StateOwner, Will, read_accounts};
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
 pub use partition::queues::ReceiveRequest;
@@ -83,7 +84,7 @@ pub mod reading {
     pub use crate::read::barrier::{READ_TIMEOUT, ReadScope};
     pub use crate::read::latest::{LatestRecord, LatestRecords};
     pub use crate::read::pattern_watch::PatternWatch;
-    pub use crate::read::scan::{ScanChunk, TopicFilter, TopicScan};
+    pub use crate::read::scan::{IsolationLevel, ScanChunk, TopicFilter, TopicScan};
     pub use crate::read::subscription::{
         MATCH_NODES_MAX, PendingRecords, PushResult, SUBSCRIPTIONS_MAX, SubscriptionSet,
     };

@@ -274,6 +274,7 @@ impl Node {
         store.spawn_until_stopped(control::run_placement(store.clone()));
         store.spawn_until_stopped(control::expire_consumers(store.clone()));
         store.spawn_until_stopped(control::expire_client_states(store.clone()));
+        store.spawn_until_stopped(control::finish_transactions(store.clone()));
         store.spawn_until_stopped(control::run_audit_writer(store.clone()));
         control::spawn_queue_tasks(&store);
         let file_tasks = context.spawn_log_maintenance(&store, stats);
@@ -773,6 +774,7 @@ impl NodeContext {
             inflight_bytes_max,
             remote_polls: Semaphore::new(REMOTE_POLLS_MAX),
             state_owners: parking_lot::Mutex::default(),
+            marked_transactions: parking_lot::Mutex::default(),
             partitions_max: usize::MAX.into(),
             blocking_executor: BlockingExecutor::default(),
             readiness: Arc::default(),

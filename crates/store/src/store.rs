@@ -53,6 +53,8 @@ pub struct Store {
     /// The `StateOwner::token` of each open connection that may use a client's saved state. If a state names a
     /// connection of this broker that is not in this set, the state is released.
     pub(crate) state_owners: Mutex<HashSet<u64>>,
+    /// The numbers of the decided transactions whose markers this broker has written, until the metadata shows that.
+    pub(crate) marked_transactions: Mutex<HashSet<u64>>,
     pub(crate) blocking_executor: BlockingExecutor,
     /// Held while a readiness check reads the log. The check needs no login, so it may occupy only one thread.
     pub(crate) readiness: Arc<tokio::sync::Mutex<()>>,
@@ -149,6 +151,12 @@ impl Store {
     #[must_use]
     pub fn is_removed(&self, broker: BrokerId) -> bool {
         self.metadata.state().member_status(broker, "") == MemberStatus::Removed
+    }
+
+    /// Returns the Raft term of the metadata's last entry. It rises whenever the metadata gets a new leader.
+    #[must_use]
+    pub fn metadata_term(&self) -> u64 {
+        self.metadata.group().log().bounds().last.map_or(0, |(term, _)| term.0)
     }
 
     /// Returns the number of partitions of the stream `default`.

@@ -11,6 +11,7 @@ use aklight_cli_support::findings::Findings;
 use aklight_cli_support::log_check::{list_logs, read_inventory, verify_log};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_log::{LogProblemKind, RealDisk};
+use aklight_store::data_dir::METADATA_DIR;
 use anyhow::Context;
 
 /// The result of reading all logs of some brokers.
@@ -53,7 +54,7 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
 
 /// Reads the accounts in the directory of a broker that is not running.
 pub fn read_accounts(broker: &Path) -> anyhow::Result<AccountDirectory> {
-    let log = broker.join("metadata.log");
+    let log = broker.join(METADATA_DIR);
     aklight_store::read_accounts(&RealDisk, &log, Arc::new(SystemClock::new()))
         .context("the users and keys cannot be read from metadata.log")
 }

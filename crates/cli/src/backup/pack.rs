@@ -10,7 +10,8 @@
 //! All logs must belong to one version of the table of streams. With a later fence a partition would refuse all
 //! records, and the log of a later partition would be taken for that of the next new stream. So the files of all logs
 //! are first opened and measured, which is quick, and that is repeated if a stream has changed in the meantime. The
-//! metadata comes first, so that no offset in it lies past the end of a log.
+//! metadata comes first, so that no offset in it lies past the end of a log. No transaction ends in any partition during that
+//! step ([`BACKUP_LOCK_FILE`]), so the backup has each one completely or not at all.
 //!
 //! A running broker is copied only if it is not part of a cluster. The brokers of a running cluster
 //! would be copied at different times, so the last copy could hold entries that are missing in the other
@@ -23,7 +24,7 @@ use std::path::Path;
 
 use aklight_cli_support::log_check::{list_logs, read_inventory};
 use aklight_log::RealDisk;
-use aklight_store::data_dir::{self, IDENTITY_FILE, STREAMS_FILE};
+use aklight_store::data_dir::{self, BACKUP_LOCK_FILE, IDENTITY_FILE, METADATA_DIR, STREAMS_FILE};
 use anyhow::{Context, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -210,7 +211,10 @@ fn take_broker_snapshot(dir: &Path) -> anyhow::Result<BrokerSnapshot> {
     // In a cluster, a deletion at the end of the metadata's log may never be committed.
     let skips_deleted = !data_dir::has_peers(&RealDisk, dir);
     let read_error = |path: &Path| format!("{} cannot be read", path.display());
+    let lock_path = dir.join(METADATA_DIR).join(BACKUP_LOCK_FILE);
     for _ in 0..ATTEMPTS_MAX {
+        let lock = lock_if_exists(&lock_path)
+            .with_context(|| format!("{} cannot be locked", lock_path.display()))?;
         let inventory = read_inventory(dir);
         let streams =
             read(dir, STREAMS_FILE).with_context(|| read_error(&dir.join(STREAMS_FILE)))?;
@@ -222,7 +226,7 @@ fn take_broker_snapshot(dir: &Path) -> anyhow::Result<BrokerSnapshot> {
                 logs.push((name, take_snapshot(&log).with_context(|| read_error(&log))?));
             }
         }
-        if read_inventory(dir) == inventory {
+        if read_inventory(dir) == inventory && lock.is_some() == lock_path.exists() {
             return Ok(BrokerSnapshot { streams, logs });
         }
     }
@@ -230,6 +234,14 @@ fn take_broker_snapshot(dir: &Path) -> anyhow::Result<BrokerSnapshot> {
         "the streams in {} changed during each attempt to copy them: run the command again",
         dir.display()
     )
+}
+
+/// Waits for the lock. The file is not created, because the broker may then not be allowed to open it.
+fn lock_if_exists(path: &Path) -> io::Result<Option<File>> {
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        file => file.and_then(|file| file.lock().map(|()| Some(file))),
+    }
 }
 
 /// A consistent set of the files of one log. A copy of these files can be opened as a log.

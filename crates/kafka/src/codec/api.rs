@@ -27,12 +27,32 @@ pub enum ApiKey {
     DeleteRecords = 21,
     InitProducerId = 22,
     OffsetForLeaderEpoch = 23,
+    AddPartitionsToTxn = 24,
+    AddOffsetsToTxn = 25,
+    EndTxn = 26,
+    TxnOffsetCommit = 28,
     DescribeConfigs = 32,
     AlterConfigs = 33,
     SaslAuthenticate = 36,
     CreatePartitions = 37,
     DeleteGroups = 42,
     IncrementalAlterConfigs = 44,
+}
+
+impl ApiKey {
+    /// Whether a supported version of this request, and of its response, is flexible.
+    #[must_use]
+    pub const fn is_flexible(self, version: i16) -> bool {
+        match self {
+            Self::InitProducerId => version >= 2,
+            Self::AddPartitionsToTxn
+            | Self::AddOffsetsToTxn
+            | Self::EndTxn
+            | Self::TxnOffsetCommit => version >= 3,
+            Self::OffsetFetch => version >= 6,
+            _ => false,
+        }
+    }
 }
 
 /// A type of request, with the versions that the broker supports.
@@ -59,7 +79,7 @@ pub const SUPPORTED_APIS: &[SupportedApi] = &[
     SupportedApi::new(ApiKey::ListOffsets, 1..=5),
     SupportedApi::new(ApiKey::Metadata, 0..=8),
     SupportedApi::new(ApiKey::OffsetCommit, 0..=7),
-    SupportedApi::new(ApiKey::OffsetFetch, 0..=5),
+    SupportedApi::new(ApiKey::OffsetFetch, 0..=7),
     SupportedApi::new(ApiKey::FindCoordinator, 0..=2),
     SupportedApi::new(ApiKey::JoinGroup, 0..=5),
     SupportedApi::new(ApiKey::Heartbeat, 0..=3),
@@ -72,8 +92,12 @@ pub const SUPPORTED_APIS: &[SupportedApi] = &[
     SupportedApi::new(ApiKey::CreateTopics, 0..=4),
     SupportedApi::new(ApiKey::DeleteTopics, 0..=3),
     SupportedApi::new(ApiKey::DeleteRecords, 0..=1),
-    SupportedApi::new(ApiKey::InitProducerId, 0..=1),
+    SupportedApi::new(ApiKey::InitProducerId, 0..=4),
     SupportedApi::new(ApiKey::OffsetForLeaderEpoch, 0..=3),
+    SupportedApi::new(ApiKey::AddPartitionsToTxn, 0..=3),
+    SupportedApi::new(ApiKey::AddOffsetsToTxn, 0..=3),
+    SupportedApi::new(ApiKey::EndTxn, 0..=3),
+    SupportedApi::new(ApiKey::TxnOffsetCommit, 0..=3),
     SupportedApi::new(ApiKey::DescribeConfigs, 0..=2),
     SupportedApi::new(ApiKey::AlterConfigs, 0..=1),
     SupportedApi::new(ApiKey::SaslAuthenticate, 0..=1),

@@ -8,9 +8,10 @@ use std::borrow::Cow;
 use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX};
 use aklight_common::record::{RawRecord, RecordAttributes, RecordAttributesBuf};
 use aklight_common::varint::put_varint;
+use aklight_store::ProducerEpoch;
 
 use super::decompress::{decompress, decompress_cost};
-use super::wire::Decoder;
+use super::wire::{Decoder, Encoder};
 use crate::error::{
     CORRUPT_MESSAGE, INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_FOR_MESSAGE_FORMAT,
 };
@@ -30,10 +31,14 @@ const HEADER_BYTES: usize = 61;
 const MAGIC_POSITION: usize = 16;
 const CRC_START: usize = 21;
 
+/// The position of the producer id, which the epoch follows.
+const PRODUCER_POSITION: usize = 43;
+
 /// Bits of a batch's attributes.
 const CODEC_MASK: i16 = 0b111;
 const LOG_APPEND_TIME: i16 = 1 << 3;
-const TRANSACTION_MASK: i16 = 0b11 << 4;
+const TRANSACTIONAL: i16 = 1 << 4;
+const CONTROL: i16 = 1 << 5;
 
 /// The value that stands for the absence of a timestamp.
 pub(crate) const NO_TIMESTAMP: i64 = -1;
@@ -90,16 +95,24 @@ impl<'a> ProducedBatch<'a> {
         bytes.get(CRC_START + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC_MASK != 0)
     }
 
+    /// Returns the producer in the header of an encoded batch, if the batch belongs to a transaction.
+    pub(crate) fn transactional_producer(bytes: &[u8]) -> Option<ProducerEpoch> {
+        let attributes = Decoder::new(bytes.get(CRC_START..)?).i16()?;
+        let mut r = Decoder::new(bytes.get(PRODUCER_POSITION..)?);
+        let is_transactional = bytes[MAGIC_POSITION] == 2 && attributes & TRANSACTIONAL != 0;
+        Some(ProducerEpoch { id: r.i64()?, epoch: r.i16()? }).filter(|_| is_transactional)
+    }
+
     /// Checks and decompresses a batch, to at most `bytes_max` bytes.
     ///
     /// # Errors
-    /// When the bytes are not one valid batch, or it belongs to a transaction.
+    /// When the bytes are not one valid batch of a producer.
     pub fn parse(bytes: &'a [u8], bytes_max: usize) -> Result<Self, KafkaError> {
         if bytes.get(MAGIC_POSITION).is_some_and(|magic| *magic != 2) {
             let text = "these records have the format of Kafka 0.10 or older: set the client's Kafka version to 0.11 or later";
             return Err(KafkaError::new(UNSUPPORTED_FOR_MESSAGE_FORMAT, text));
         }
-        let mut r = Decoder { rest: bytes, version: 0 };
+        let mut r = Decoder::new(bytes);
         let mut parse_header = || {
             let (_offset, length, _epoch, _magic, crc) =
                 (r.i64()?, r.i32()?, r.i32()?, r.i8()?, r.i32()?);
@@ -120,10 +133,15 @@ impl<'a> ProducedBatch<'a> {
         if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
             return Err(KafkaError::new(CORRUPT_MESSAGE, "the checksum of the batch is wrong"));
         }
-        if attributes & TRANSACTION_MASK != 0 {
-            return Err(KafkaError::transactions_unsupported());
+        if attributes & CONTROL != 0 {
+            return Err(invalid("a producer cannot send a control batch"));
         }
         let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
+        if attributes & TRANSACTIONAL != 0 && producer.is_none() {
+            return Err(invalid(
+                "the batch of a transaction must have a producer id and a sequence number",
+            ));
+        }
         let codec = attributes & CODEC_MASK;
         let records = decompress(codec, r.rest, bytes_max)?;
         let decompress_cost = decompress_cost(codec, r.rest);
@@ -143,7 +161,7 @@ impl<'a> ProducedBatch<'a> {
         &self,
         mut visit: impl FnMut(&KafkaRecord<'_>) -> Result<(), KafkaError>,
     ) -> Result<(), KafkaError> {
-        let mut r = Decoder { rest: &self.records, version: 0 };
+        let mut r = Decoder::new(&self.records);
         let mut attributes = RecordAttributesBuf::default();
         for _ in 0..self.count {
             let rest = r.var_bytes().flatten().ok_or_else(malformed)?;
@@ -151,7 +169,7 @@ impl<'a> ProducedBatch<'a> {
                 let text = format!("a record must have at most {LINE_BYTES_MAX} bytes");
                 return Err(KafkaError::new(MESSAGE_TOO_LARGE, text));
             }
-            let record = Decoder { rest, version: 0 };
+            let record = Decoder::new(rest);
             let record = parse_record(record, self.base_time_ms, &mut attributes);
             visit(&record.ok_or_else(malformed)??)?;
         }
@@ -203,6 +221,8 @@ pub struct BatchEncoder {
     uses_log_append_time: bool,
     /// The idempotent producer to write into each batch's header. Only code that acts as a Kafka client sets it.
     pub producer: Option<BatchProducer>,
+    /// Whether the batches belong to a transaction of that producer.
+    pub is_transactional: bool,
     open: Option<OpenBatch>,
     record: Vec<u8>,
 }
@@ -228,6 +248,32 @@ fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     // In zigzag encoding, 1 stands for the length -1.
     put_varint(out, bytes.map_or(1, |bytes| 2 * bytes.len() as u64));
     out.extend_from_slice(bytes.unwrap_or_default());
+}
+
+/// Appends a batch without data, which moves a client's position beyond `offset`. librdkafka reports and commits that
+/// position only after a control batch. Some other clients would deliver one, so it is only for topics with transactions.
+pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
+    // Version 0 of a COMMIT marker, for which clients do not consult their list of aborted transactions.
+    const KEY: [u8; 4] = [0, 0, 0, 1];
+    const VALUE: [u8; 6] = [0; 6];
+    let (mut header, mut body) = (Encoder::new(0), Encoder::new(0));
+    // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
+    body.i16(if is_control { TRANSACTIONAL | CONTROL } else { 0 }).i32(0).i64(-1).i64(-1);
+    body.i64(-1).i16(-1).i32(-1).count(is_control.into());
+    if is_control {
+        // The attributes, and the deltas of the timestamp and the offset.
+        let mut record = vec![0; 3];
+        put_nullable(&mut record, Some(&KEY));
+        put_nullable(&mut record, Some(&VALUE));
+        put_length(&mut record, 0);
+        put_nullable(&mut body.bytes, Some(&record));
+    }
+    let body = &body.bytes[4..];
+    // The length includes the three fields after it: the leader epoch, the magic byte and the checksum.
+    header.i64(offset.cast_signed()).count(9 + body.len());
+    header.i32(-1).i8(2).i32(crc32c::crc32c(body).cast_signed());
+    out.extend_from_slice(&header.bytes[4..]);
+    out.extend_from_slice(body);
 }
 
 impl BatchEncoder {
@@ -307,6 +353,7 @@ impl BatchEncoder {
         let Some(open) = self.open.take() else { return };
         let OpenBatch { position, first, last, base_time_ms, time_ms_max, count, .. } = open;
         let attributes = if open.is_log_append_time { LOG_APPEND_TIME } else { 0 };
+        let attributes = attributes | if self.is_transactional { TRANSACTIONAL } else { 0 };
         let batch = &mut out[position..];
         let producer = self.producer.unwrap_or(BatchProducer { id: -1, epoch: -1, sequence: -1 });
         let fields: [&[u8]; 13] = [
@@ -358,7 +405,7 @@ mod tests {
         encoder.close(&mut bytes);
         let (mut rest, mut batches) = (&bytes[..], Vec::new());
         while !rest.is_empty() {
-            let field = |position: usize| Decoder { rest: &rest[position..], version: 0 };
+            let field = |position: usize| Decoder::new(&rest[position..]);
             let (batch, later) = rest.split_at(12 + field(8).i32().expect("a length") as usize);
             let mut times = Vec::new();
             let parsed = ProducedBatch::parse(batch, 0).expect("valid");

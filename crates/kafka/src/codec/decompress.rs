@@ -65,7 +65,7 @@ fn decompress_snappy(
     decompressed: &mut Vec<u8>,
 ) -> io::Result<usize> {
     let framed = compressed.strip_prefix(XERIAL_MAGIC).and_then(|rest| rest.get(8..));
-    let mut blocks = Decoder { rest: framed.unwrap_or(compressed), version: 0 };
+    let mut blocks = Decoder::new(framed.unwrap_or(compressed));
     while !blocks.rest.is_empty() {
         let block = if framed.is_some() { blocks.bytes() } else { blocks.take(compressed.len()) };
         let block = block.ok_or(io::ErrorKind::UnexpectedEof)?;

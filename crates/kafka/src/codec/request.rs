@@ -5,6 +5,9 @@
     reason = "the fields have the names and meanings of Kafka's protocol guide"
 )]
 
+use aklight_store::ProducerEpoch;
+use aklight_store::reading::IsolationLevel;
+
 use super::api::{ApiKey, SUPPORTED_APIS};
 use super::wire::{Decoder, ITEMS_MAX, List};
 
@@ -18,6 +21,15 @@ pub struct RequestHeader<'a> {
     pub version: i16,
     pub correlation_id: i32,
     pub client_id: &'a str,
+    /// Whether the request and its response have a flexible version.
+    pub is_flexible: bool,
+}
+
+/// The fields with which a transactional producer identifies itself in a request.
+#[derive(Debug, Clone, Copy)]
+pub struct TransactionIdentity<'a> {
+    pub id: &'a str,
+    pub producer: ProducerEpoch,
 }
 
 /// The fields with which a member of a group identifies itself in a request.
@@ -34,6 +46,7 @@ pub struct FetchRequest<'a> {
     pub wait_ms: i32,
     pub bytes_min: i32,
     pub bytes_max: i32,
+    pub isolation: IsolationLevel,
     pub topics: TopicList<'a, FetchPartition>,
 }
 
@@ -143,13 +156,26 @@ pub struct DeleteRecordsPartition {
 /// The body of a request. A variant has the name of its [`ApiKey`].
 #[derive(Debug, Clone)]
 pub enum Request<'a> {
-    Produce { is_transactional: bool, acks: i16, topics: TopicList<'a, ProducePartition<'a>> },
+    Produce {
+        transactional_id: Option<&'a str>,
+        acks: i16,
+        topics: TopicList<'a, ProducePartition<'a>>,
+    },
     Fetch(FetchRequest<'a>),
-    ListOffsets(TopicList<'a, ListOffsetsPartition>),
-    Metadata { names: Option<List<'a, &'a str>>, auto_create: bool },
+    ListOffsets(IsolationLevel, TopicList<'a, ListOffsetsPartition>),
+    Metadata {
+        names: Option<List<'a, &'a str>>,
+        auto_create: bool,
+    },
     OffsetCommit(MemberIdentity<'a>, TopicList<'a, OffsetCommitPartition<'a>>),
-    OffsetFetch(&'a str, Option<TopicList<'a, i32>>),
-    FindCoordinator { is_transactional: bool },
+    OffsetFetch {
+        group: &'a str,
+        topics: Option<TopicList<'a, i32>>,
+        requires_stable: bool,
+    },
+    FindCoordinator {
+        transactional_id: Option<&'a str>,
+    },
     JoinGroup(JoinGroupRequest<'a>),
     Heartbeat(MemberIdentity<'a>),
     LeaveGroup(&'a str, List<'a, LeavingMember<'a>>),
@@ -157,12 +183,35 @@ pub enum Request<'a> {
     DescribeGroups(List<'a, &'a str>),
     ListGroups,
     SaslHandshake(&'a str),
-    ApiVersions { is_supported: bool },
-    CreateTopics { topics: List<'a, CreatableTopic<'a>>, validate_only: bool },
-    CreatePartitions { topics: List<'a, CreatePartitionsTopic<'a>>, validate_only: bool },
+    ApiVersions {
+        is_supported: bool,
+    },
+    CreateTopics {
+        topics: List<'a, CreatableTopic<'a>>,
+        validate_only: bool,
+    },
+    CreatePartitions {
+        topics: List<'a, CreatePartitionsTopic<'a>>,
+        validate_only: bool,
+    },
     DeleteTopics(List<'a, &'a str>),
     DeleteRecords(TopicList<'a, DeleteRecordsPartition>),
-    InitProducerId { is_transactional: bool },
+    InitProducerId {
+        transactional_id: Option<&'a str>,
+        timeout_ms: i32,
+        current: Option<ProducerEpoch>,
+    },
+    AddPartitionsToTxn(TransactionIdentity<'a>, TopicList<'a, i32>),
+    AddOffsetsToTxn(TransactionIdentity<'a>, &'a str),
+    EndTxn {
+        transaction: TransactionIdentity<'a>,
+        commits: bool,
+    },
+    TxnOffsetCommit(
+        TransactionIdentity<'a>,
+        MemberIdentity<'a>,
+        TopicList<'a, OffsetCommitPartition<'a>>,
+    ),
     OffsetForLeaderEpoch(TopicList<'a, i32>),
     DescribeConfigs(List<'a, ConfigResource<'a>>),
     AlterConfigs(AlterConfigsRequest<'a>),
@@ -179,12 +228,12 @@ impl Request<'_> {
         match self {
             Self::Produce { topics, .. } => count(topics),
             Self::Fetch(fetch) => count(&fetch.topics),
-            Self::ListOffsets(topics) => count(topics),
-            Self::OffsetCommit(_, topics) => count(topics),
+            Self::ListOffsets(_, topics) => count(topics),
+            Self::OffsetCommit(_, topics) | Self::TxnOffsetCommit(_, _, topics) => count(topics),
             Self::DeleteRecords(topics) => count(topics),
-            Self::OffsetFetch(_, Some(topics)) | Self::OffsetForLeaderEpoch(topics) => {
-                count(topics)
-            }
+            Self::OffsetFetch { topics: Some(topics), .. }
+            | Self::AddPartitionsToTxn(_, topics)
+            | Self::OffsetForLeaderEpoch(topics) => count(topics),
             _ => 0,
         }
     }
@@ -196,7 +245,7 @@ pub enum RequestError {
     #[error("it sent a frame that is not a valid Kafka request")]
     Malformed,
     #[error(
-        "it sent the request {key} in version {version}, which this broker does not support: set the client's Kafka version to 0.11 or later, and use no transactions"
+        "it sent the request {key} in version {version}, which this broker does not support: set the client's Kafka version to 0.11 or later"
     )]
     Unsupported { key: i16, version: i16 },
 }
@@ -206,13 +255,17 @@ pub enum RequestError {
 /// # Errors
 /// When it is not a valid request, or the request is not supported.
 pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestError> {
-    let mut r = Decoder { rest: frame, version: 0 };
-    let header = decode_header(&mut r).ok_or(RequestError::Malformed)?;
+    let mut r = Decoder::new(frame);
+    let mut header = decode_header(&mut r).ok_or(RequestError::Malformed)?;
     let RequestHeader { key, version, .. } = header;
     let api =
         SUPPORTED_APIS.iter().find(|api| api.key as i16 == key && api.versions.contains(&version));
+    header.is_flexible = api.is_some_and(|api| api.key.is_flexible(version));
+    (r.version, r.is_flexible) = (version, header.is_flexible);
     let request = match api {
-        Some(api) => decode_body(api.key, &mut Decoder { version, ..r })
+        Some(api) => r
+            .tagged_fields()
+            .and_then(|()| decode_body(api.key, &mut r))
             .filter(|request| request.item_count() <= ITEMS_MAX)
             .ok_or(RequestError::Malformed)?,
         // A client begins with the newest version that it knows, and learns the supported ones from the response.
@@ -224,21 +277,21 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
 
 fn decode_header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
     let (_length, key, version, correlation_id) = (r.i32()?, r.i16()?, r.i16()?, r.i32()?);
-    Some(RequestHeader { key, version, correlation_id, client_id: r.string()? })
+    Some(RequestHeader { key, version, correlation_id, client_id: r.string()?, is_flexible: false })
 }
 
 fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     Some(match key {
         ApiKey::Produce => {
-            let is_transactional = r.since(3, Decoder::nullable_string)?.is_some();
+            let transactional_id = r.since(3, Decoder::nullable_string)?;
             let (acks, _timeout) = (r.i16()?, r.i32()?);
-            let topics = r.list(|r| Some((r.string()?, r.list(produce_partition)?)))?;
-            Request::Produce { is_transactional, acks, topics }
+            let topics = r.list(|r| topic(r, produce_partition))?;
+            Request::Produce { transactional_id, acks, topics }
         }
         ApiKey::Fetch => Request::Fetch(decode_fetch(r)?),
         ApiKey::ListOffsets => {
-            let (_replica, _isolation) = (r.i32()?, r.since(2, Decoder::i8)?);
-            Request::ListOffsets(r.list(|r| Some((r.string()?, r.list(partition_timestamp)?)))?)
+            let (_replica, isolation) = (r.i32()?, isolation_level(r.since(2, Decoder::i8)?)?);
+            Request::ListOffsets(isolation, r.list(|r| topic(r, partition_timestamp))?)
         }
         ApiKey::Metadata => {
             let names = r.nullable_list(Decoder::string)?;
@@ -248,13 +301,12 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         }
         ApiKey::OffsetCommit => decode_commit(r)?,
         ApiKey::OffsetFetch => {
-            let group = r.string()?;
-            let topics = r.nullable_list(|r| Some((r.string()?, r.list(Decoder::i32)?)))?;
-            Request::OffsetFetch(group, topics)
+            let (group, topics) = (r.string()?, r.nullable_list(|r| topic(r, Decoder::i32))?);
+            Request::OffsetFetch { group, topics, requires_stable: r.since(7, Decoder::i8)? != 0 }
         }
         ApiKey::FindCoordinator => {
-            r.string()?;
-            Request::FindCoordinator { is_transactional: r.since(1, Decoder::i8)? != 0 }
+            let (key, is_transactional) = (r.string()?, r.since(1, Decoder::i8)? != 0);
+            Request::FindCoordinator { transactional_id: is_transactional.then_some(key) }
         }
         ApiKey::JoinGroup => Request::JoinGroup(decode_join(r)?),
         ApiKey::Heartbeat => Request::Heartbeat(member_identity(r, 3)?),
@@ -276,15 +328,24 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             Request::CreatePartitions { topics, validate_only: r.i8()? != 0 }
         }
         ApiKey::DeleteTopics => Request::DeleteTopics(r.list(Decoder::string)?),
-        ApiKey::DeleteRecords => {
-            Request::DeleteRecords(r.list(|r| Some((r.string()?, r.list(partition_offset)?)))?)
-        }
+        ApiKey::DeleteRecords => Request::DeleteRecords(r.list(|r| topic(r, partition_offset))?),
         ApiKey::InitProducerId => {
-            Request::InitProducerId { is_transactional: r.nullable_string()?.is_some() }
+            let (transactional_id, timeout_ms) = (r.nullable_string()?, r.i32()?);
+            let current = r.since(3, |r| producer_epoch(r).map(Some))?.filter(|it| it.id >= 0);
+            Request::InitProducerId { transactional_id, timeout_ms, current }
         }
+        ApiKey::AddPartitionsToTxn => Request::AddPartitionsToTxn(
+            transaction_identity(r)?,
+            r.list(|r| topic(r, Decoder::i32))?,
+        ),
+        ApiKey::AddOffsetsToTxn => Request::AddOffsetsToTxn(transaction_identity(r)?, r.string()?),
+        ApiKey::EndTxn => {
+            Request::EndTxn { transaction: transaction_identity(r)?, commits: r.i8()? != 0 }
+        }
+        ApiKey::TxnOffsetCommit => decode_transactional_commit(r)?,
         ApiKey::OffsetForLeaderEpoch => {
             r.since(3, Decoder::i32)?;
-            let topics = r.list(|r| Some((r.string()?, r.list(partition_epoch)?)))?;
+            let topics = r.list(|r| topic(r, partition_epoch))?;
             Request::OffsetForLeaderEpoch(topics)
         }
         ApiKey::DescribeConfigs => Request::DescribeConfigs(r.list(config_resource)?),
@@ -295,6 +356,47 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     })
 }
 
+/// Reads the name of a topic and its partitions.
+fn topic<'a, T>(
+    r: &mut Decoder<'a>,
+    partition: fn(&mut Decoder<'a>) -> Option<T>,
+) -> Option<(&'a str, List<'a, T>)> {
+    let topic = (r.string()?, r.list(partition)?);
+    r.tagged_fields().map(|()| topic)
+}
+
+const fn isolation_level(number: i8) -> Option<IsolationLevel> {
+    match number {
+        0 => Some(IsolationLevel::ReadUncommitted),
+        1 => Some(IsolationLevel::ReadCommitted),
+        _ => None,
+    }
+}
+
+fn producer_epoch(r: &mut Decoder<'_>) -> Option<ProducerEpoch> {
+    Some(ProducerEpoch { id: r.i64()?, epoch: r.i16()? })
+}
+
+fn transaction_identity<'a>(r: &mut Decoder<'a>) -> Option<TransactionIdentity<'a>> {
+    Some(TransactionIdentity { id: r.string()?, producer: producer_epoch(r)? })
+}
+
+fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
+    fn partition<'a>(r: &mut Decoder<'a>) -> Option<OffsetCommitPartition<'a>> {
+        let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(2, Decoder::i32)?);
+        let partition = OffsetCommitPartition { index, offset, metadata: r.string()? };
+        r.tagged_fields().map(|()| partition)
+    }
+    let (id, group) = (r.string()?, r.string()?);
+    let transaction = TransactionIdentity { id, producer: producer_epoch(r)? };
+    let mut member = MemberIdentity { group, generation: -1, member: "", instance: None };
+    if r.version >= 3 {
+        (member.generation, member.member, member.instance) =
+            (r.i32()?, r.string()?, r.nullable_string()?);
+    }
+    Some(Request::TxnOffsetCommit(transaction, member, r.list(|r| topic(r, partition))?))
+}
+
 fn decode_fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
     fn partition(r: &mut Decoder<'_>) -> Option<FetchPartition> {
         let (index, _epoch, offset) = (r.i32()?, r.since(9, Decoder::i32)?, r.i64()?);
@@ -302,9 +404,9 @@ fn decode_fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
         Some(FetchPartition { index, offset, bytes_max: r.i32()? })
     }
     let (_replica, wait_ms, bytes_min, bytes_max) = (r.i32()?, r.i32()?, r.i32()?, r.i32()?);
-    let (_isolation, _session) = (r.i8()?, r.since(7, Decoder::i64)?);
-    let topics = r.list(|r| Some((r.string()?, r.list(partition)?)))?;
-    Some(FetchRequest { wait_ms, bytes_min, bytes_max, topics })
+    let (isolation, _session) = (isolation_level(r.i8()?)?, r.since(7, Decoder::i64)?);
+    let topics = r.list(|r| topic(r, partition))?;
+    Some(FetchRequest { wait_ms, bytes_min, bytes_max, isolation, topics })
 }
 
 fn produce_partition<'a>(r: &mut Decoder<'a>) -> Option<ProducePartition<'a>> {
@@ -351,7 +453,7 @@ fn decode_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
         _ => member_identity(r, 7)?,
     };
     let _retention = r.take(if (2..=4).contains(&r.version) { 8 } else { 0 })?;
-    Some(Request::OffsetCommit(identity, r.list(|r| Some((r.string()?, r.list(partition)?)))?))
+    Some(Request::OffsetCommit(identity, r.list(|r| topic(r, partition))?))
 }
 
 fn decode_join<'a>(r: &mut Decoder<'a>) -> Option<JoinGroupRequest<'a>> {

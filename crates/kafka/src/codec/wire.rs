@@ -1,7 +1,12 @@
 //! The primitive types of Kafka's protocol. Numbers are big-endian.
 //!
+//! In a *flexible* version of a message (KIP-482), the lengths of strings, byte arrays and lists are varints, and each
+//! structure ends with tagged fields. AKLight skips those of requests, and writes none.
+//!
 //! Reading allocates nothing. A list is validated once, and is parsed again when it is used. So a client cannot make
 //! the broker allocate memory by sending a large item count.
+
+use aklight_common::varint::put_varint;
 
 /// The maximum number of items in a list. It bounds the work that one request can cause.
 pub(crate) const ITEMS_MAX: usize = 100_000;
@@ -29,6 +34,8 @@ pub struct Decoder<'a> {
     pub rest: &'a [u8],
     /// The version of the message.
     pub version: i16,
+    /// Whether that version is flexible.
+    pub is_flexible: bool,
 }
 
 /// A list in a message.
@@ -41,6 +48,13 @@ pub struct List<'a, T> {
 
 #[expect(missing_docs, reason = "each method reads the type of the protocol that has its name")]
 impl<'a> Decoder<'a> {
+    /// Begins to read a message of version 0.
+    #[inline]
+    #[must_use]
+    pub const fn new(rest: &'a [u8]) -> Self {
+        Self { rest, version: 0, is_flexible: false }
+    }
+
     #[inline]
     pub fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
         self.rest.split_off(..bytes)
@@ -68,8 +82,29 @@ impl<'a> Decoder<'a> {
         self.array().map(i64::from_be_bytes)
     }
 
+    /// Reads a length, which `fixed` reads unless the version is flexible. The inner `None` stands for null.
+    fn length<T: TryInto<usize>>(
+        &mut self,
+        fixed: fn(&mut Self) -> Option<T>,
+    ) -> Option<Option<usize>> {
+        if self.is_flexible {
+            return Some(usize::try_from(self.unsigned_varint()?).ok()?.checked_sub(1));
+        }
+        Some(fixed(self)?.try_into().ok())
+    }
+
+    /// Skips the tagged fields at the end of a structure, if the version is flexible.
+    pub fn tagged_fields(&mut self) -> Option<()> {
+        // Each field takes at least two bytes, so a large count ends with the message.
+        for _ in 0..if self.is_flexible { self.unsigned_varint()? } else { 0 } {
+            let (_tag, size) = (self.unsigned_varint()?, self.unsigned_varint()?);
+            self.take(usize::try_from(size).ok()?)?;
+        }
+        Some(())
+    }
+
     pub fn nullable_string(&mut self) -> Option<Option<&'a str>> {
-        let Ok(length) = usize::try_from(self.i16()?) else { return Some(None) };
+        let Some(length) = self.length(Self::i16)? else { return Some(None) };
         std::str::from_utf8(self.take(length)?).ok().map(Some)
     }
 
@@ -80,19 +115,24 @@ impl<'a> Decoder<'a> {
 
     /// Reads a byte array. Null is read as empty.
     pub fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length = usize::try_from(self.i32()?).unwrap_or_default();
+        let length = self.length(Self::i32)?.unwrap_or_default();
         self.take(length)
     }
 
     /// Reads a zigzag-encoded varint.
     #[inline]
     pub(crate) fn varint(&mut self) -> Option<i64> {
+        self.unsigned_varint().map(|value| (value >> 1).cast_signed() ^ -(value & 1).cast_signed())
+    }
+
+    #[inline]
+    fn unsigned_varint(&mut self) -> Option<u64> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
             let byte = *self.rest.split_off_first()?;
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                return Some((value >> 1).cast_signed() ^ -(value & 1).cast_signed());
+                return Some(value);
             }
         }
         None
@@ -117,7 +157,7 @@ impl<'a> Decoder<'a> {
         &mut self,
         read: fn(&mut Self) -> Option<T>,
     ) -> Option<Option<List<'a, T>>> {
-        let Ok(count) = usize::try_from(self.i32()?) else { return Some(None) };
+        let Some(count) = self.length(Self::i32)? else { return Some(None) };
         let items = *self;
         let is_valid = count <= ITEMS_MAX && (0..count).all(|_| read(self).is_some());
         is_valid.then_some(Some(List { count, items, read }))
@@ -163,6 +203,8 @@ pub struct Encoder {
     pub bytes: Vec<u8>,
     /// The version of the message.
     pub version: i16,
+    /// Whether that version is flexible.
+    pub is_flexible: bool,
     skip_next: bool,
 }
 
@@ -171,7 +213,7 @@ impl Encoder {
     /// Begins a frame.
     #[must_use]
     pub fn new(version: i16) -> Self {
-        Self { bytes: vec![0; 4], version, skip_next: false }
+        Self { bytes: vec![0; 4], version, is_flexible: false, skip_next: false }
     }
 
     /// Writes the next field only if the message has at least this version.
@@ -186,6 +228,23 @@ impl Encoder {
             self.bytes.extend_from_slice(rest);
         }
         self
+    }
+
+    /// Writes the length of a string, a byte array or a list, and then `rest`. `fixed` is the form of the length in a version
+    /// that is not flexible. `None` stands for null.
+    fn put_sized(&mut self, length: Option<usize>, fixed: &[u8], rest: &[u8]) -> &mut Self {
+        if !self.is_flexible {
+            return self.put(fixed, rest);
+        }
+        if !self.skip_next && !self.is_full() {
+            put_varint(&mut self.bytes, length.map_or(0, |length| length as u64 + 1));
+        }
+        self.put(&[], rest)
+    }
+
+    /// Ends a structure. In a flexible version, that is an empty list of tagged fields.
+    pub fn tagged_fields(&mut self) -> &mut Self {
+        self.put(if self.is_flexible { &[0] } else { &[] }, &[])
     }
 
     /// Whether the frame is too large to be sent. Further fields are then dropped.
@@ -211,24 +270,24 @@ impl Encoder {
 
     /// Writes the number of items of a list.
     pub fn count(&mut self, count: usize) -> &mut Self {
-        self.i32(i32::try_from(count).unwrap_or(i32::MAX))
+        self.put_sized(Some(count), &i32::try_from(count).unwrap_or(i32::MAX).to_be_bytes(), &[])
     }
 
     /// Writes a string. A text that is too long is truncated.
     pub fn string(&mut self, text: &str) -> &mut Self {
         let text = &text[..text.floor_char_boundary(i16::MAX as usize)];
-        self.put(&(text.len() as u16).to_be_bytes(), text.as_bytes())
+        self.put_sized(Some(text.len()), &(text.len() as u16).to_be_bytes(), text.as_bytes())
     }
 
     pub fn nullable_string(&mut self, text: Option<&str>) -> &mut Self {
         match text {
             Some(text) => self.string(text),
-            None => self.i16(-1),
+            None => self.put_sized(None, &(-1_i16).to_be_bytes(), &[]),
         }
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        self.put(&(bytes.len() as u32).to_be_bytes(), bytes)
+        self.put_sized(Some(bytes.len()), &(bytes.len() as u32).to_be_bytes(), bytes)
     }
 
     /// Writes the field `throttle_time_ms` if the version is at least `since`. The value is always 0.

@@ -11,6 +11,7 @@ mod join_token;
 mod settings;
 mod severity;
 mod stream;
+mod transaction;
 
 pub use account::{AccountKind, AccountLimits, Session};
 pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
@@ -25,3 +26,4 @@ pub use settings::{
 };
 pub use severity::Severity;
 pub use stream::{CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamView};
+pub use transaction::{TransactionSelector, TransactionStatus, TransactionView};

@@ -13,11 +13,16 @@
 //!
 //! The metadata comes first, so that no consumer's position lies past the end of a log. Each partition is a consistent
 //! copy as of its own moment, and has every record that was acknowledged before the backup began.
+//!
+//! Transactions are as of the moment of the metadata: a restore leaves out the later markers, and aborts what they had
+//! decided. That is impossible for records that have been moved to the base since. So all partitions with transactions are
+//! pinned from the beginning, and the backup fails if one of them has been purged regardless.
 
 mod restore;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aklight_common::PartitionId;
@@ -27,7 +32,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::MetadataStateMachine;
-use crate::partition::{localized_state, snapshot_files};
+use crate::partition::{base_version, localized_state, snapshot_files};
 use crate::read::backup::{BackupEntry, BackupQuery, PartitionManifest};
 use crate::replication::{
     ReplicatedStateMachine, SnapshotFile, end_of_snapshot, state_of_checkpoint,
@@ -46,6 +51,9 @@ const FORMAT: u32 = 1;
 const ATTEMPTS_MAX: u32 = 40;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time between two renewals of the pins, which last for 15 seconds.
+const PIN_INTERVAL: Duration = Duration::from_secs(4);
+
 #[derive(Serialize, Deserialize)]
 struct BackupHeader {
     format: u32,
@@ -55,7 +63,7 @@ struct BackupHeader {
 /// A request for a part of a backup.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackupRequest {
-    /// A partition and its part, or `None` for the metadata.
+    /// A partition and its part, or `None` for the metadata. `Pin` also applies to all partitions with higher ids.
     pub(crate) part: Option<(u32, BackupQuery)>,
 }
 
@@ -68,6 +76,10 @@ fn read_metadata(checkpoint: &[u8]) -> io::Result<(MetadataStateMachine, Arc<Str
     metadata.restore(Default::default(), state_of_checkpoint(checkpoint)?)?;
     let streams = metadata.watch_streams().borrow().clone();
     Ok((metadata, streams))
+}
+
+fn transactions_version(metadata: &MetadataStateMachine) -> u64 {
+    metadata.transactions(|table| table.version())
 }
 
 /// Returns the files of a partition's backup: those of the base, and then the blocks.
@@ -83,12 +95,47 @@ fn files_of(manifest: &PartitionManifest) -> io::Result<Vec<SnapshotFile>> {
 /// When a partition cannot be read in several attempts, or `write` fails.
 pub async fn copy_cluster(
     fetch: impl AsyncFn(&BackupRequest) -> io::Result<Bytes>,
+    write: impl FnMut(&str, &[u8]) -> io::Result<()>,
+) -> io::Result<u64> {
+    let (metadata, current) = (fetch(&BackupRequest { part: None }).await?, AtomicU32::new(0));
+    if transactions_version(&read_metadata(&metadata)?.0) == 0 {
+        return copy_parts(metadata, &current, &fetch, write).await;
+    }
+    // An error is ignored, because the copy notices if a partition has been purged.
+    let pin = async || {
+        drop(
+            fetch(&BackupRequest {
+                part: Some((current.load(Ordering::Relaxed), BackupQuery::Pin)),
+            })
+            .await,
+        )
+    };
+    pin().await;
+    let metadata = fetch(&BackupRequest { part: None }).await?;
+    let renewals = async {
+        loop {
+            tokio::time::sleep(PIN_INTERVAL).await;
+            pin().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        copied = copy_parts(metadata, &current, &fetch, write) => copied,
+        never = renewals => never,
+    }
+}
+
+/// Copies all parts. Keeps the id of the partition that is being copied in `current`.
+async fn copy_parts(
+    metadata: Bytes,
+    current: &AtomicU32,
+    fetch: &impl AsyncFn(&BackupRequest) -> io::Result<Bytes>,
     mut write: impl FnMut(&str, &[u8]) -> io::Result<()>,
 ) -> io::Result<u64> {
-    let metadata = fetch(&BackupRequest { part: None }).await?;
     write(FIRST_PART, &serde_json::to_vec(&BackupHeader { format: FORMAT, id: rand::random() })?)?;
     write(METADATA_PART, &metadata)?;
-    let (streams, mut count) = (read_metadata(&metadata)?.1, 0);
+    let ((metadata, streams), mut count) = (read_metadata(&metadata)?, 0);
+    let version = transactions_version(&metadata);
     // Messages move between the queues in these partitions, so their moments must be as close as possible.
     let mut manifests = Vec::new();
     for id in streams.default_stream().partitions() {
@@ -97,9 +144,12 @@ pub async fn copy_cluster(
     }
     let mut manifests = manifests.into_iter();
     for id in streams.partitions() {
+        current.store(id.0, Ordering::Relaxed);
         let mut manifest = manifests.next().flatten();
         for attempt in 1.. {
-            let Err(error) = copy_partition(id, manifest.take(), &fetch, &mut write).await? else {
+            let Err(error) =
+                copy_partition((id, version), manifest.take(), fetch, &mut write).await?
+            else {
                 count += 1;
                 break;
             };
@@ -117,14 +167,15 @@ pub async fn copy_cluster(
     write(LAST_PART, &fetch(&BackupRequest { part: None }).await?).map(|()| count)
 }
 
-/// Copies one partition. The inner error is that of a request, after which the copy can be begun again.
+/// Copies one partition, whose transactions must be restorable as of a `version` of their table. The inner error is that of a
+/// request, after which the copy can be begun again.
 async fn copy_partition(
-    id: PartitionId,
+    (id, version): (PartitionId, u64),
     manifest: Option<Bytes>,
     fetch: &impl AsyncFn(&BackupRequest) -> io::Result<Bytes>,
     write: &mut impl FnMut(&str, &[u8]) -> io::Result<()>,
 ) -> io::Result<io::Result<()>> {
-    let mut write_error = None;
+    let (mut write_error, mut is_purged) = (None, false);
     let mut write = |name: String, bytes: &[u8]| {
         write(&format!("cluster/{id}/{name}"), bytes)
             .map_err(|error| io::Error::from(write_error.insert(error).kind()))
@@ -136,6 +187,12 @@ async fn copy_partition(
             None => fetch(BackupQuery::Manifest).await?,
         };
         let manifest: PartitionManifest = decode(&encoded)?;
+        if let Some(snapshot) = &manifest.snapshot {
+            is_purged = base_version(state_of_checkpoint(&snapshot.0)?)? > version;
+        }
+        if is_purged {
+            return Ok(());
+        }
         write("manifest".to_owned(), &encoded)?;
         for SnapshotFile { name, bytes, crc } in files_of(&manifest)? {
             let (mut position, mut actual) = (0, 0);
@@ -168,5 +225,10 @@ async fn copy_partition(
         Ok(())
     };
     let copied = copied.await;
+    if is_purged {
+        return Err(io::Error::other(format!(
+            "retention has cleaned partition {id} during the backup, which would therefore hold parts of transactions: run it again"
+        )));
+    }
     write_error.map_or(Ok(copied), Err)
 }

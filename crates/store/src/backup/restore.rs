@@ -12,7 +12,10 @@ use aklight_common::{BrokerId, PartitionId};
 use aklight_log::Disk;
 use aklight_log::disk::{remove_if_exists, write_all_at};
 
-use super::{BackupHeader, FIRST_PART, FORMAT, LAST_PART, METADATA_PART, decode, read_metadata};
+use super::{
+    BackupHeader, FIRST_PART, FORMAT, LAST_PART, METADATA_PART, decode, read_metadata,
+    transactions_version,
+};
 use crate::data_dir::DataDir;
 use crate::metadata::{BrokerInfo, FORMAT_PLACEMENT};
 use crate::partition::localized_state;
@@ -30,6 +33,8 @@ pub struct ClusterRestore {
     cluster: u128,
     /// The checkpoint of the metadata, and the streams of the new cluster.
     metadata: Option<(Vec<u8>, StreamTable)>,
+    /// The version of the table of transactions in that checkpoint.
+    transactions_version: u64,
     /// The partition that is being written.
     current: Option<(PartitionId, LogRestorer)>,
     /// The streams whose replication factor is higher than the number of brokers, and is reset to the default.
@@ -65,6 +70,7 @@ impl ClusterRestore {
             peers,
             cluster,
             metadata,
+            transactions_version: 0,
             current,
             reduced_streams,
             is_complete,
@@ -99,10 +105,14 @@ impl ClusterRestore {
                     streams.iter().filter(is_reduced).map(|it| it.name.clone()).collect();
                 let streams =
                     streams.relocated(&ids, metadata.format_version() >= FORMAT_PLACEMENT);
+                self.transactions_version = transactions_version(&metadata);
                 self.metadata = Some((bytes.to_vec(), streams));
                 Ok(())
             }
-            LAST_PART => self.finish(&read_metadata(bytes)?.1),
+            LAST_PART => {
+                let (metadata, streams) = read_metadata(bytes)?;
+                self.finish(&streams, transactions_version(&metadata))
+            }
             _ => self.add_to_partition(part, bytes),
         }
     }
@@ -157,14 +167,20 @@ impl ClusterRestore {
                 write_all_at(&*file, &mut [IoSlice::new(bytes)], position)
             }
             (["entries", _], Some((_, log))) => {
-                log.append(decode::<Vec<BackupEntry>>(bytes)?.into_iter().map(Into::into).collect())
+                let entries = decode::<Vec<BackupEntry>>(bytes)?.into_iter();
+                log.append(
+                    entries
+                        .map(|it| it.without_marker_after(self.transactions_version).into())
+                        .collect(),
+                )
             }
             _ => Err(invalid(part)),
         }
     }
 
-    /// Writes the metadata and the identity of the broker. `last` is the table of streams at the end of the backup.
-    fn finish(&mut self, last: &StreamTable) -> io::Result<()> {
+    /// Writes the metadata and the identity of the broker. `last` is the table of streams at the end of the backup, and
+    /// `last_version` the version of the table of transactions then.
+    fn finish(&mut self, last: &StreamTable, last_version: u64) -> io::Result<()> {
         self.current.take().map(|(_, log)| log.finish()).transpose()?;
         let (checkpoint, streams) = self.metadata.take().ok_or_else(|| invalid(LAST_PART))?;
         streams
@@ -185,7 +201,7 @@ impl ClusterRestore {
             )
         };
         let (metadata, _) = read_metadata(&checkpoint)?;
-        metadata.relocate(self.peers.iter().map(info).collect(), streams.clone());
+        metadata.relocate(self.peers.iter().map(info).collect(), streams.clone(), last_version);
         let dir =
             DataDir::open(self.disk.clone(), &self.dir, self.broker, incarnation(self.broker))
                 .map_err(io::Error::other)?;

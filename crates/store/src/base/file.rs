@@ -75,7 +75,8 @@ impl BaseDir {
 /// A file of a base, as a manifest names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredFile {
-    /// The offset of the first record.
+    /// The offset of the first record. An object covers whole log entries, so it may begin and end with the offsets of
+    /// aborted records.
     pub first: u64,
     /// The offset after the last record.
     pub end: u64,
@@ -383,14 +384,19 @@ fn read_block(
             }
         }
         if !run.is_empty() {
-            // Caches identify a batch by its index and term. No entry of a Raft log has such a term.
-            let (first, term) = (first.max(from.0), Term(u64::MAX - u64::from(run.records())));
-            let mut batch = Batch::new(RaftIndex(first), term, BatchKind::Records, run.finish());
-            batch.header.base_offset = Offset(first);
-            batches.push(batch);
+            batches.push(batch_of_run(Offset(first).max(from), run));
         }
     }
     Ok(batches)
+}
+
+/// Returns a batch for consecutive records that are not an entry of the Raft log.
+pub fn batch_of_run(first: Offset, run: RecordBatchBuilder) -> Batch {
+    // Caches identify a batch by its index and term. No entry of a Raft log has such a term.
+    let term = Term(u64::MAX - u64::from(run.records()));
+    let mut batch = Batch::new(RaftIndex(first.0), term, BatchKind::Records, run.finish());
+    batch.header.base_offset = first;
+    batch
 }
 
 /// A new file of a base. It is created with the first write, so that no disk space is needed if no record survives.
@@ -547,16 +553,17 @@ impl<W: Write> BaseFileWriter<W> {
         Ok(bytes.len() as u64)
     }
 
-    /// Ends the file. Returns its description and the position of the footer, or `None` if nothing was added.
-    fn write_footer(&mut self) -> io::Result<Option<(StoredFile, u64)>> {
-        self.finish_block()?;
-        let Some(first) = self.footer.blocks.first().map(|it| it.first) else { return Ok(None) };
+    /// Ends the file, which covers these offsets. Returns its description and the position of the footer.
+    fn write_footer(
+        &mut self,
+        Range { start: first, end }: Range<u64>,
+    ) -> io::Result<(StoredFile, u64)> {
         let (footer, position) =
             (postcard::to_allocvec(&self.footer).map_err(io::Error::other)?, self.bytes);
         let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
         self.write(&[length.to_le_bytes(), MAGIC].concat())?;
-        let Self { end, bytes, crc, .. } = *self;
-        Ok(Some((StoredFile { first, end, bytes, crc, object: None }, position)))
+        let Self { bytes, crc, .. } = *self;
+        Ok((StoredFile { first, end, bytes, crc, object: None }, position))
     }
 }
 
@@ -567,7 +574,9 @@ impl BaseFileWriter {
 
     /// Makes the file durable under its final name. Returns `None` if nothing was added.
     pub fn finish(mut self) -> io::Result<Option<Arc<BaseFile>>> {
-        let Some((stored, _)) = self.write_footer()? else { return Ok(None) };
+        self.finish_block()?;
+        let Some(first) = self.footer.blocks.first().map(|it| it.first) else { return Ok(None) };
+        let (stored, _) = self.write_footer(first..self.end)?;
         let file = Ok(self.output.rename(stored)?);
         Ok(Some(Arc::new(BaseFile { stored, file, footer: self.footer })))
     }
@@ -578,15 +587,20 @@ impl BaseFileWriter<Vec<u8>> {
         Self::with_output(Vec::new(), OBJECT_BLOCK_BYTES)
     }
 
-    /// Uploads and verifies the object, as the leader in `term`. Returns the description of its local file, or `None` if
-    /// nothing was added.
-    pub fn upload(mut self, dir: &RemoteDir, term: u64) -> io::Result<Option<StoredFile>> {
-        let Some((whole, position)) = self.write_footer()? else { return Ok(None) };
+    /// Uploads and verifies the object for these offsets, as the leader in `term`. Returns the description of its local file.
+    pub fn upload(
+        mut self,
+        dir: &RemoteDir,
+        offsets: Range<u64>,
+        term: u64,
+    ) -> io::Result<StoredFile> {
+        self.finish_block()?;
+        let (whole, position) = self.write_footer(offsets)?;
         let object = ObjectMeta { term, bytes: whole.bytes, crc: whole.crc };
         dir.upload(&object.name(whole.first), &mut &self.output[..], object.bytes, object.crc)?;
         let footer = &self.output[position as usize..];
         let (bytes, crc) = (footer.len() as u64, crc32c::crc32c(footer));
-        Ok(Some(StoredFile { bytes, crc, object: Some(object), ..whole }))
+        Ok(StoredFile { bytes, crc, object: Some(object), ..whole })
     }
 }
 

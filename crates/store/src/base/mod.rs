@@ -23,6 +23,7 @@ use aklight_common::Offset;
 use aklight_log::Batch;
 pub use file::{
     BaseDir, BaseFile, BaseFileWriter, BaseReadError, ObjectMeta, StoredFile, TopicSummary,
+    batch_of_run,
 };
 pub use remote::{ObjectStorage, RemoteDir, RemoteStorage, UNAVAILABLE};
 use serde::{Deserialize, Serialize};

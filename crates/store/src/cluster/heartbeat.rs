@@ -131,7 +131,7 @@ pub struct GroupStatus {
     /// The log start offset.
     #[serde(default)]
     pub start: u64,
-    /// The high watermark.
+    /// The last stable offset: the high watermark, unless a transaction is open.
     #[serde(default)]
     pub end: u64,
     /// The disk space that the broker's replica of the log takes, in bytes.

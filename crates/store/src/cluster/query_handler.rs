@@ -11,6 +11,7 @@ use crate::StoreError;
 use crate::partition::query::{PAGE_BYTES, PartitionQuery, QueryError, QueryResponse};
 use crate::partition::remote_cache::SequencesQuery;
 use crate::partition::retained::{RETAIN_HEADER, retained_bytes};
+use crate::partition::transactions::TransactionMarker;
 use crate::partition::{ForwardCheck, PRODUCE_TIMEOUT, Partition, Partitions};
 use crate::peer_message::{seal, verify_checksum, with_checksum};
 use crate::read::backup::BackupQuery;
@@ -50,7 +51,14 @@ pub(super) async fn serve_query(
         OffsetForTimeQuery,
         TimeRangeQuery
     );
-    dispatch!(RetainedQuery, ReleaseRetainedQuery, SequencesQuery, CountQuery, BackupQuery);
+    dispatch!(
+        RetainedQuery,
+        ReleaseRetainedQuery,
+        SequencesQuery,
+        CountQuery,
+        BackupQuery,
+        TransactionMarker
+    );
     dispatch!(
         DaysQuery,
         LabelTextsQuery,

@@ -8,6 +8,7 @@
 //! - streams: changes the table of streams, and writes fences
 //! - consumers: rewinds the positions of a consumer, or deletes them on request or when the consumer has expired
 //! - client_state_expiry: releases the states of disconnected clients, stores their wills, and deletes expired states
+//! - transactions: writes markers, and aborts the transactions that have timed out
 //! - audit: writes the audit log
 //! - format_version: decides when the cluster may write a newer version of the data format
 //! - cluster_view: the current state of the cluster, for users
@@ -34,6 +35,7 @@ mod reconciler;
 mod reencryption;
 mod replica_changes;
 mod streams;
+mod transactions;
 
 pub use audit::run_audit_writer;
 pub use built_in_keys::maintain_built_in_keys;
@@ -50,4 +52,7 @@ pub use reconciler::run_reconciler;
 pub use streams::{
     change_streams, create_built_in_streams, enable_streams, enable_streams_now, wait_until_closed,
     wait_until_writable, write_fences,
+};
+pub use transactions::{
+    change_transactions, finish_transactions, is_marked, replace_producer, write_markers,
 };

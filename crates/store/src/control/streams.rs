@@ -239,9 +239,9 @@ pub async fn write_fences(store: Arc<Store>) {
         let mut due = store.partitions.replicas(fences.keys().copied());
         due.retain(|it| {
             matches!(it.group().role(), Role::Leader(_))
-                && fences[&it.id].is_none_or(|fence| fence > it.end())
+                && fences[&it.id].is_none_or(|fence| fence > it.high_watermark())
         });
-        if due.iter().any(|partition| partition.end().0 > 0) {
+        if due.iter().any(|partition| partition.high_watermark().0 > 0) {
             let _ = timeout(DRAIN_TIMEOUT, wait_for_brokers(&store, version)).await;
         }
         for result in
@@ -282,7 +282,9 @@ async fn write_fence(
     // Records that are on their way would be refused after the fence, and their client's later records could overtake
     // them. The wait only makes that rare: nothing is lost or duplicated without it.
     let (deadline, mut end) = (Instant::now() + DRAIN_TIMEOUT, Offset(0));
-    while std::mem::replace(&mut end, partition.end()) != end && Instant::now() < deadline {
+    while std::mem::replace(&mut end, partition.high_watermark()) != end
+        && Instant::now() < deadline
+    {
         sleep(DRAIN_INTERVAL).await;
     }
     let offset = partition.write_fence(version).await?.0;

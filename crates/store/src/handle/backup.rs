@@ -7,6 +7,8 @@ use bytes::Bytes;
 use super::StoreHandle;
 use crate::backup::BackupRequest;
 use crate::error::StoreError;
+use crate::partition::query::query_all;
+use crate::read::backup::BackupQuery;
 use crate::read::barrier::READ_TIMEOUT;
 
 impl StoreHandle {
@@ -21,6 +23,15 @@ impl StoreHandle {
         let action = "back up the cluster";
         self.principal
             .authorize(action, "admin #", |acl| acl.has(Permission::Admin, &Pattern::all()))?;
+        if let Some((first, BackupQuery::Pin)) = part {
+            let streams = self.store.partitions.streams();
+            let ids = streams
+                .iter()
+                .filter(|it| it.single_topic().is_some())
+                .flat_map(|it| it.partitions());
+            let partitions = self.store.partitions.select(ids.filter(|id| id.0 >= first));
+            return query_all(partitions, &BackupQuery::Pin).await.map(|_| Bytes::new());
+        }
         if let Some((id, query)) = part {
             return Ok(self.store.partitions.find(PartitionId(id))?.query(&query).await?.0);
         }

@@ -47,6 +47,17 @@ pub struct StateOwnerGuard {
     pub owner: StateOwner,
 }
 
+fn version(state: Option<&ClientState>) -> u64 {
+    state.map_or(0, |state| state.version)
+}
+
+fn no_space() -> StoreError {
+    StoreError::Busy(format!(
+        "the sessions and groups of clients have used up their {} MiB, or this account its share: wait until some expire",
+        STATES_BYTES_MAX >> 20
+    ))
+}
+
 pub(super) fn can_view(acl: &Acl, consumer: &str) -> bool {
     acl.can_consume_as(consumer) || acl.has(Permission::Read, &Pattern::all())
 }
@@ -73,6 +84,12 @@ impl StoreHandle {
     #[must_use]
     pub fn consumer_expiry(&self) -> Duration {
         self.store.metadata.expiry().timeout()
+    }
+
+    /// Returns how long the offsets of a Kafka group are kept without a member, in milliseconds.
+    #[must_use]
+    pub fn offsets_ttl_ms(&self) -> u64 {
+        u64::try_from(self.consumer_expiry().as_millis()).unwrap_or(u64::MAX).min(u64::MAX / 2)
     }
 
     /// Returns the handle of a state that only the principal's account can see.
@@ -219,9 +236,12 @@ impl ClientStateHandle {
         old: Option<&ClientState>,
         new: Option<ClientState>,
     ) -> Result<bool, StoreError> {
-        let since_ms = self.handle.now_us() / 1000;
+        self.write(old, new.map(|new| self.changed_by_principal(new))).await
+    }
+
+    pub(super) fn changed_by_principal(&self, state: ClientState) -> ClientState {
         let account = self.handle.principal.account_name().unwrap_or_default().to_owned();
-        self.write(old, new.map(|new| ClientState { since_ms, account, ..new })).await
+        ClientState { since_ms: self.handle.now_us() / 1000, account, ..state }
     }
 
     async fn write(
@@ -229,30 +249,44 @@ impl ClientStateHandle {
         old: Option<&ClientState>,
         new: Option<ClientState>,
     ) -> Result<bool, StoreError> {
-        let state = new.map(|new| self.finalize(new)).transpose()?;
-        let version = |state: Option<&ClientState>| state.map_or(0, |state| state.version);
-        let (replaces, new_version) = (version(old), version(state.as_deref()));
         self.handle.enable_client_states().await?;
-        let metadata = &self.handle.store.metadata;
+        let change = match self.change(old, new) {
+            // The space was computed for a state that another change has replaced.
+            Err(StoreError::Busy(_)) if version(self.get().as_deref()) != version(old) => {
+                return Ok(false);
+            }
+            change => change?,
+        };
+        let new_version = version(change.state.as_deref());
+        self.handle.store.metadata.write(&MetadataCommand::States(vec![change])).await?;
+        match version(self.get().as_deref()) {
+            current if current == new_version => Ok(true),
+            current if current == version(old) => Err(no_space()),
+            _ => Ok(false),
+        }
+    }
+
+    /// Returns the change that replaces `old` by `new`, if the account's quota allows it.
+    pub(super) fn change(
+        &self,
+        old: Option<&ClientState>,
+        new: Option<ClientState>,
+    ) -> Result<ClientStateChange, StoreError> {
+        let (state, metadata) =
+            (new.map(|new| self.finalize(new)).transpose()?, self.handle.store.metadata.state());
         // A state that exists may grow, and one that ends with its connection is limited by the quota of connections.
         if let Some(new) = state.as_ref().filter(|new| old.is_none() && new.keep_ms > 0) {
-            let usage = metadata.state().states(|table| table.usage(&new.account));
+            let usage = metadata.states(|table| table.usage(&new.account));
             self.handle
                 .principal
                 .check_quota(SharedResource::Sessions, usage, new.bytes)
                 .map_err(StoreError::Busy)?;
         }
-        let change = ClientStateChange { key: self.key.to_string(), replaces, state };
-        if metadata.state().states(|table| table.leaves_account_reserve(&change)) {
-            metadata.write(&MetadataCommand::States(vec![change])).await?;
-        }
-        match version(self.get().as_deref()) {
-            current if current == new_version => Ok(true),
-            current if current == replaces => Err(StoreError::Busy(format!(
-                "the sessions and groups of clients have used up their {} MiB, or this account its share: wait until some expire",
-                STATES_BYTES_MAX >> 20
-            ))),
-            _ => Ok(false),
+        let change = ClientStateChange { key: self.key.to_string(), replaces: version(old), state };
+        if metadata.states(|table| table.leaves_account_reserve(&change)) {
+            Ok(change)
+        } else {
+            Err(no_space())
         }
     }
 

@@ -259,6 +259,11 @@ impl StoreHandle {
         let allows = |acl: &Acl| self.can_change(acl, &consumer);
         self.principal.authorize(format!("{action} {name}"), required, allows)?;
         let text = match (consumer.kind, self.is_connected(&consumer)) {
+            (ConsumerKind::Kafka, Some(false)) if self.has_pending_offsets(&consumer.id) => {
+                format!(
+                    "an open transaction has offsets of {name}: wait for it, or use `aklight transactions abort`"
+                )
+            }
             (_, Some(false)) | (ConsumerKind::Native, None) => return Ok(consumer),
             (ConsumerKind::Kafka, _) => format!(
                 "{name} has members: stop them first. A member that has crashed counts for up to twice its session timeout"

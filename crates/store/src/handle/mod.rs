@@ -5,6 +5,7 @@
 //!                                    ├─ read               records out: live, latest, scans, by time
 //!                                    ├─ offsets            a topic as a log of its own; retained records
 //!                                    ├─ client_state       sessions and groups of Kafka and MQTT clients
+//!                                    ├─ transactions       transactions of Kafka producers
 //!                                    ├─ series             queries of the series stores; samples with labels in
 //!                                    ├─ consumers          registered consumers, and their positions
 //!                                    ├─ consumer_lag       the consumers of all protocols, and their lag
@@ -34,6 +35,7 @@ mod series;
 mod settings;
 mod streams;
 mod topics;
+mod transactions;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -50,11 +52,13 @@ pub use read::TimeRangeReader;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 pub use topics::{StartPosition, TopicLayout};
+pub use transactions::{TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle};
 
 use crate::control::{self, ClusterChange};
 use crate::error::StoreError;
 use crate::metadata::FORMAT_HEADERS;
 use crate::partition::{AppendOutcome, PartitionProxy, PartitionState};
+use crate::read::scan::IsolationLevel;
 use crate::read::{barrier, latest};
 use crate::store::Store;
 use crate::streams::Stream;
@@ -76,27 +80,43 @@ pub struct PartitionView {
     pub leader: Option<BrokerId>,
     /// The log start offset.
     pub start: Offset,
-    /// The high watermark.
+    /// The last stable offset, at which the partition ends for readers of committed records.
     pub end: Offset,
+    /// The high watermark. It lies beyond `end` while a transaction is open. Without a local replica, it equals `end`.
+    pub high_watermark: Offset,
     /// The size of one replica of the partition, in bytes.
     pub bytes: u64,
     /// The size of the partition's records in the object store, in bytes.
     pub remote_bytes: u64,
     /// Whether this broker has a complete replica. Otherwise the other fields are those that another broker last reported.
     pub is_local: bool,
+    /// Whether this broker's replica has had a transaction.
+    pub has_transactions: bool,
 }
 
 impl PartitionView {
+    /// Returns the offset at which the partition ends for the readers with an isolation level.
+    #[must_use]
+    pub const fn end_for(&self, isolation: IsolationLevel) -> Offset {
+        match isolation {
+            IsolationLevel::ReadCommitted => self.end,
+            IsolationLevel::ReadUncommitted => self.high_watermark,
+        }
+    }
+
     fn of(partition: &PartitionProxy) -> Self {
         let PartitionState { start, end, bytes, remote_bytes, leader, .. } = partition.state();
+        let local = partition.local();
         Self {
             id: partition.id,
             leader: leader.map(BrokerId),
             start: Offset(start),
             end: Offset(end),
+            high_watermark: local.as_ref().map_or(Offset(end), |it| it.high_watermark()),
             bytes,
             remote_bytes,
-            is_local: partition.is_local(),
+            is_local: local.is_some(),
+            has_transactions: local.is_some_and(|it| it.transactions().is_used()),
         }
     }
 }
@@ -291,12 +311,6 @@ impl StoreHandle {
         (me, self.store.metadata.group().role().leader(me))
     }
 
-    /// Returns the Raft term of the metadata's last entry. It rises whenever the metadata gets a new leader.
-    #[must_use]
-    pub fn metadata_term(&self) -> u64 {
-        self.store.metadata.group().log().bounds().last.map_or(0, |(term, _)| term.0)
-    }
-
     /// Whether a majority of the voting brokers has responded to this broker within the last few seconds. If not, the
     /// local replicas of the logs may be outdated.
     #[must_use]
@@ -306,12 +320,13 @@ impl StoreHandle {
             > voters.len()
     }
 
-    /// Returns the brokers that are alive, each with its addresses for Kafka clients.
+    /// Returns the brokers that are alive, or all, each with its addresses for Kafka clients.
     #[must_use]
-    pub fn kafka_addresses(&self) -> Vec<(BrokerId, Vec<String>)> {
+    pub fn kafka_addresses(&self, includes_dead: bool) -> Vec<(BrokerId, Vec<String>)> {
         let brokers = self.store.metadata.state().brokers().into_iter();
-        let alive = brokers.filter(|(id, _)| self.store.failure_detector.is_alive(*id));
-        alive.map(|(id, info)| (id, info.kafka)).collect()
+        let listed =
+            brokers.filter(|(id, _)| includes_dead || self.store.failure_detector.is_alive(*id));
+        listed.map(|(id, info)| (id, info.kafka)).collect()
     }
 
     /// Returns the partitions of which this broker has a complete replica.

@@ -16,7 +16,7 @@ use crate::partition::retained::original;
 use crate::read::queries::{RetainedPosition, RetainedQuery, TopicsQuery};
 use crate::read::reader;
 use crate::read::remote::read_at_positions;
-use crate::read::scan::{TopicFilter, TopicScan};
+use crate::read::scan::{IsolationLevel, TopicFilter, TopicScan};
 
 /// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has never had
 /// such a record.
@@ -74,18 +74,25 @@ impl StoreHandle {
         Ok(OffsetRange { start: start.min(range.end), ..range })
     }
 
-    /// Waits until one of these partitions has grown beyond its offset in `ends`, or has no replica here. Unlike
-    /// [`Self::commits`], it is not woken by the records of other partitions.
-    pub async fn wait_for_records(&self, ends: &PartitionOffsets) {
+    /// Waits until one of these partitions has grown beyond the offset at which it ends for an isolation level, or has no
+    /// replica here. Unlike [`Self::commits`], it is not woken by the records of other partitions.
+    pub async fn wait_for_records(&self, ends: &BTreeMap<PartitionId, (IsolationLevel, Offset)>) {
         let mut waits = FuturesUnordered::new();
-        for (id, end) in ends.iter() {
-            let Some(partition) = self.store.partitions.local(id) else { return };
-            waits.push(async move { partition.wait_for_offset(end.next()).await });
+        for (id, &(isolation, end)) in ends {
+            let Some(partition) = self.store.partitions.local(*id) else { return };
+            waits.push(async move {
+                match isolation {
+                    IsolationLevel::ReadCommitted => partition.wait_for_offset(end.next()).await,
+                    IsolationLevel::ReadUncommitted => {
+                        partition.wait_for_high_watermark(end.next()).await
+                    }
+                }
+            });
         }
         let mut streams = self.store.partitions.watch_streams();
         loop {
             let table = streams.borrow_and_update().clone();
-            if ends.iter().any(|(id, _)| table.is_revoked(id, self.store.broker)) {
+            if ends.keys().any(|id| table.is_revoked(*id, self.store.broker)) {
                 return;
             }
             tokio::select! {
@@ -96,7 +103,7 @@ impl StoreHandle {
         }
     }
 
-    /// Reads about `bytes_max` bytes of a partition's records, of all topics, starting at `from`. Returns the offset
+    /// Reads about `bytes_max` bytes of a partition's records, of all topics and transactions, starting at `from`. Returns the offset
     /// after them, their size, and their highest [`RawRecord::create_time_ms`]. Deleted records are skipped.
     ///
     /// # Errors
@@ -109,9 +116,9 @@ impl StoreHandle {
         let moved =
             || StoreError::Unavailable(format!("partition {partition} has moved to other brokers"));
         let partition = self.store.partitions.find(partition)?.local().ok_or_else(moved)?;
-        let end = partition.end().max(from);
+        let end = partition.high_watermark().max(from);
         let mut range = CreateTimeRange { end, bytes: 0, time_ms_max: i64::MIN };
-        let batches = match reader::read_with_byte_limit(&partition, from, end, bytes_max) {
+        let batches = match reader::read_uncommitted(&partition, from, end, bytes_max) {
             Ok(batches) => batches,
             Err(StoreError::Gap(gap)) => {
                 return Ok(CreateTimeRange { end: gap.resume.max(from.next()), ..range });

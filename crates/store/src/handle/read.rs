@@ -99,7 +99,7 @@ impl StoreHandle {
             .for_each(|it| remote::prefetch(it, positions.get(it.id).max(it.end())));
     }
 
-    /// Returns the high watermark of each partition that may hold records for one of the patterns.
+    /// Returns the last stable offset of each partition that may hold records for one of the patterns.
     #[must_use]
     pub fn ends(&self, patterns: &[Pattern]) -> PartitionOffsets {
         self.store.partitions.ends(&self.store.partitions.covering(patterns))
@@ -350,6 +350,8 @@ impl StoreHandle {
         let mut next = from;
         while next < end && budget > 0 {
             let batches = match partition.local() {
+                // A reassignment has just made this broker a replica, and it has not caught up.
+                Some(local) if local.end() <= next => break,
                 Some(local) => reader::read(&local, next, end)?,
                 None => {
                     let query = BatchesQuery {

@@ -382,7 +382,7 @@ impl StoreHandle {
     /// Deletes the records of a stream's partition before an offset, or all of them. Returns the new log start offset.
     ///
     /// # Errors
-    /// `OutOfRange` if the offset is beyond the high watermark. `Refused` if the stream is built in or only compacted.
+    /// `OutOfRange` if the offset is beyond the end. `Refused` if the stream is built in or only compacted, or an open transaction may have one of the records.
     /// `NoPartition` if the partition is not one of the stream. Otherwise as for [`Self::alter_stream`].
     pub async fn delete_records(
         &self,
@@ -399,6 +399,11 @@ impl StoreHandle {
         self.catch_up(ReadScope::Partitions(&[id])).await?;
         let partition = self.store.partitions.find(id)?;
         let end = partition.end();
+        if before.is_none_or(|before| before > end) && self.has_open_transaction(id) {
+            return Err(StoreError::Refused(format!(
+                "partition {id} has an open transaction, so only its records before offset {end} can be deleted: wait for it, or use `aklight transactions abort`"
+            )));
+        }
         let before = before.unwrap_or(end);
         if before > end {
             return Err(StoreError::OutOfRange(format!(

@@ -150,20 +150,35 @@ impl ClientStateTable {
 
     /// Applies a change. Does nothing if the state has another version, or if there is no space.
     pub(super) fn apply(&mut self, change: &ClientStateChange) {
-        let old = self.states.get(&change.key).cloned();
-        if old.as_ref().map_or(0, |old| old.version) != change.replaces {
-            return;
+        self.apply_all(std::slice::from_ref(change));
+    }
+
+    /// Applies changes of different states, or none of them if [`Self::apply`] would refuse one. Returns whether it has.
+    pub(super) fn apply_all(&mut self, changes: &[ClientStateChange]) -> bool {
+        let mut total_bytes = 0;
+        let is_possible = changes.iter().all(|change| {
+            let old = self.states.get(&change.key).map(Arc::as_ref);
+            old.map_or(0, |old| old.version) == change.replaces
+                && change.state.as_ref().is_none_or(|new| {
+                    let (added_bytes, reserve) = growth(old, new);
+                    total_bytes += added_bytes;
+                    total_bytes <= self.remaining_bytes(&new.account, reserve)
+                })
+        });
+        if is_possible {
+            changes.iter().for_each(|change| self.replace(change));
         }
-        if let Some(new) = &change.state {
-            let (added_bytes, reserve) = growth(old.as_deref(), new);
-            if added_bytes > self.remaining_bytes(&new.account, reserve) {
-                return;
+        is_possible
+    }
+
+    fn replace(&mut self, change: &ClientStateChange) {
+        let old = match &change.state {
+            Some(new) => {
+                *self.bytes.entry(new.account.clone()).or_default() += new.bytes;
+                self.states.insert(change.key.clone(), new.clone())
             }
-            *self.bytes.entry(new.account.clone()).or_default() += new.bytes;
-            self.states.insert(change.key.clone(), new.clone());
-        } else {
-            self.states.remove(&change.key);
-        }
+            None => self.states.remove(&change.key),
+        };
         if let Some(old) = old
             && let Some(bytes) = self.bytes.get_mut(&old.account)
         {

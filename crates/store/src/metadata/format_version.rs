@@ -20,7 +20,11 @@ use crate::replication::unsupported_format_error;
 /// | 7 | the blocks of the series store in checkpoints and snapshots; the stream `series` |
 /// | 8 | `MetadataCommand::Setting` |
 /// | 9 | assignments; `MetadataCommand::SetDecommissioning`; files in object storage |
-pub const FORMAT_VERSION: u32 = 9;
+/// | 10 | `MetadataCommand::Transaction`; markers, and records with the branch of a transaction |
+pub const FORMAT_VERSION: u32 = 10;
+
+/// The first format version with transactions. A cluster uses it when a producer first has a transactional id.
+pub const FORMAT_TRANSACTIONS: u32 = 10;
 
 /// The first format version at which a partition need not be on every broker, or on any disk. A cluster of up to three
 /// brokers uses it only if a stream has a replication factor, or a broker has an object store.

@@ -15,6 +15,7 @@ mod format_version;
 mod settings;
 mod state_machine;
 mod topics;
+pub mod transactions;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
 pub use format_version::{
     FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_DELETE_CONSUMER, FORMAT_HEADERS,
     FORMAT_HOST_KEYS, FORMAT_PLACEMENT, FORMAT_QUEUES, FORMAT_SERIES, FORMAT_SETTINGS,
-    FORMAT_STREAMS, FORMAT_VERSION,
+    FORMAT_STREAMS, FORMAT_TRANSACTIONS, FORMAT_VERSION,
 };
 use parking_lot::Mutex;
 pub use settings::{SettingChange, StoredSetting, setting_key};

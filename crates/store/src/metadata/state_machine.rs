@@ -23,6 +23,7 @@ use super::consumer_patterns::{self, ConsumerPatterns};
 use super::format_version::{FORMAT_STREAMS, check_format_version};
 use super::settings::{SettingChange, SettingTable};
 use super::topics::{TopicChange, TopicRegistry};
+use super::transactions::{TransactionChange, TransactionTable};
 use crate::replication::{
     CommittedEntry, GroupId, ReplicatedStateMachine, unsupported_format_error,
 };
@@ -110,6 +111,8 @@ pub enum MetadataCommand {
         /// For each acknowledgement: the consumer, the partition, and the first offset that is not acknowledged yet.
         acknowledged: Vec<(String, u32, u64)>,
     },
+    /// Changes the table of transactions.
+    Transaction(TransactionChange),
 }
 
 /// A broker of the cluster.
@@ -192,6 +195,8 @@ struct Metadata {
     patterns: BTreeMap<String, ConsumerPatterns>,
     #[serde(default, skip_serializing_if = "SettingTable::is_empty")]
     settings: SettingTable,
+    #[serde(default, skip_serializing_if = "TransactionTable::is_unused")]
+    transactions: TransactionTable,
 }
 
 /// The metadata that results from the committed commands.
@@ -276,9 +281,21 @@ impl MetadataStateMachine {
         f(&self.state.read().states)
     }
 
-    /// Makes restored metadata that of a new cluster with these brokers and streams.
-    pub fn relocate(&self, brokers: BTreeMap<u64, BrokerInfo>, streams: Arc<StreamTable>) {
+    /// Calls `f` with the transactions. `f` must be quick, because it blocks metadata changes.
+    pub fn transactions<T>(&self, f: impl FnOnce(&TransactionTable) -> T) -> T {
+        f(&self.state.read().transactions)
+    }
+
+    /// Makes restored metadata that of a new cluster with these brokers and streams. `transactions_version` is the version
+    /// that the table of transactions had at the end of the backup.
+    pub fn relocate(
+        &self,
+        brokers: BTreeMap<u64, BrokerInfo>,
+        streams: Arc<StreamTable>,
+        transactions_version: u64,
+    ) {
         let state = &mut *self.state.write();
+        state.transactions.fence_all(transactions_version);
         (state.retired, state.decommissioning, state.preferred) = Default::default();
         state.consumers.values_mut().for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
         state.streams = state.streams.is_some().then_some(streams);
@@ -467,6 +484,9 @@ impl Metadata {
                 consumer_patterns::apply(&mut self.patterns, changes);
             }
             MetadataCommand::Setting(change) => self.settings.apply(change),
+            MetadataCommand::Transaction(change) => {
+                self.transactions.apply(change, time_us, &mut self.states)
+            }
             MetadataCommand::Topic(change) => self.topics.apply(change),
             MetadataCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
             MetadataCommand::Register { consumer, positions, replaces } => {

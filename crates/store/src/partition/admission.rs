@@ -1,5 +1,5 @@
-//! Decides whether the leader of a partition accepts records: their topics must still belong to the partition, and a
-//! stream that never deletes records must be within its quota.
+//! Decides whether the leader of a partition accepts records: their topics must still belong to the partition,
+//! their transactions must not have ended, and a stream that never deletes records must be within its quota.
 //!
 //! The broker that receives records routes them by its own version of the table of streams. If that version is older
 //! than the partition's last fence, the leader checks the routing again (see `crate::streams`).
@@ -13,8 +13,10 @@ use tokio::sync::watch;
 
 use super::append_result::ProduceError;
 use super::pending_batch::{BatchWaiter, PendingBatch};
-use super::retained::{RETAIN_HEADER, RetainedRecords};
+use super::retained::RETAIN_HEADER;
 use super::sequences::{ProducerSequences, SequenceStatus};
+use super::state_machine::AppliedState;
+use super::transactions::TransactionMarker;
 use crate::streams::StreamTable;
 
 /// The conditions under which a partition accepts records.
@@ -64,27 +66,28 @@ impl AdmissionControl {
 
     /// Fails the waiters whose records are not accepted, and returns the rest of the batch.
     #[inline]
-    pub(super) fn admit(
-        &self,
-        batch: PendingBatch,
-        sequences: &ProducerSequences,
-        retained: &RetainedRecords,
-    ) -> Option<PendingBatch> {
+    pub(super) fn admit(&self, batch: PendingBatch, state: &AppliedState) -> Option<PendingBatch> {
+        let AppliedState { sequences, transactions, .. } = state;
         let is_stale = {
             let streams = self.streams.borrow();
             // A fence applies to the batches that are proposed after it, even before it is committed.
-            if batch.is_command {
+            if batch.is_fence {
                 self.fence_version.fetch_max(streams.version(), Ordering::AcqRel);
             }
             batch.streams_version < self.fence_version.load(Ordering::Acquire)
                 || batch.streams_version < streams.version() && streams.is_deleted(self.partition)
         };
         let batch = if is_stale { self.check_routing(batch, sequences)? } else { batch };
+        // Every record of a transaction has a sequence number.
+        let batch = match (batch.sequenced > 0).then(|| transactions.newest_marker()).flatten() {
+            Some(marker) => refuse_ended_transactions(batch, &marker)?,
+            None => batch,
+        };
         let take = |quota: &AtomicI64| quota.fetch_sub(batch.len() as i64, Ordering::Relaxed) > 0;
         if take(&self.quota_bytes) || take(&self.shared_quota_bytes) || batch.is_command {
             return Some(batch);
         }
-        self.refuse_over_quota(batch, retained)
+        self.refuse_over_quota(batch, state)
     }
 
     /// Accepts only the leader's own records, tombstones, and records that clear a retained record.
@@ -92,7 +95,7 @@ impl AdmissionControl {
     fn refuse_over_quota(
         &self,
         batch: PendingBatch,
-        retained: &RetainedRecords,
+        AppliedState { retained, transactions, .. }: &AppliedState,
     ) -> Option<PendingBatch> {
         let clears = |record: Record<'_>| {
             record.payload.is_empty()
@@ -107,10 +110,16 @@ impl AdmissionControl {
         let is_accepted = |record| clears(record) || is_tombstone(record);
         let accepted: Vec<_> =
             batch.body.records().map(|record| record.is_ok_and(is_accepted)).collect();
-        let text = format!(
+        let mut text = format!(
             "the stream of partition {} never deletes records to free space, and has used up its share of the disk: if it uses an object store, check that the uploads work; otherwise delete records or streams, set a retention, or give the brokers larger disks",
             self.partition
         );
+        if transactions.first_unstable().is_some() {
+            text = format!(
+                "partition {} has used up its share of the disk, and its records cannot be deleted or uploaded from an open transaction on: `aklight transactions list` shows it",
+                self.partition
+            );
+        }
         batch.retain(
             |waiter| waiter.is_from_leader() || accepts_all(&accepted, waiter),
             |_| ProduceError::DiskFull(text.clone()),
@@ -144,6 +153,21 @@ impl AdmissionControl {
             |_| ProduceError::NotStored(reason.to_owned()),
         )
     }
+}
+
+/// Refuses the late records of transactions. They would otherwise stay undecided, or be committed with another transaction.
+fn refuse_ended_transactions(
+    batch: PendingBatch,
+    marker: &TransactionMarker,
+) -> Option<PendingBatch> {
+    let is_accepted =
+        |record: Record<'_>| record.attributes.branch().is_none_or(|it| !marker.has_ended(it));
+    let accepted: Vec<_> =
+        batch.body.records().map(|record| record.is_ok_and(is_accepted)).collect();
+    batch.retain(
+        |waiter| accepts_all(&accepted, waiter),
+        |_| ProduceError::NotStored("the transaction has ended".to_owned()),
+    )
 }
 
 /// Whether `accepted`, which has an item for each record of a batch, is true for all records of a waiter.

@@ -187,8 +187,9 @@ impl LeaderState {
 
     /// Removes duplicate records from a batch, and proposes the rest.
     pub(super) async fn send(&mut self, batch: PendingBatch) {
-        let AppliedState { admission, sequences, retained, .. } = &*self.applied_state;
-        let Some(batch) = admission.admit(batch, sequences, retained) else { return };
+        let Some(batch) = self.applied_state.admission.admit(batch, &self.applied_state) else {
+            return;
+        };
         let batch = match self.proposer.check_free_space(batch.len()) {
             Ok(()) => batch,
             Err(full) => match reject_for_full_disk(&full, batch) {

@@ -8,13 +8,13 @@
 //! The actor decides the order of a partition's records on this broker. If this broker leads the partition, it
 //! deduplicates the records of PRODUCE_ONCE and proposes the rest to the Raft group. Otherwise it forwards the batches
 //! to the leader, in order. On every broker, the state machine applies the committed records: it counts topics, tracks
-//! producer sequences and retained records, updates the queues, and advances the high watermark, up to which readers
-//! may read.
+//! producer sequences, transactions and retained records, updates the queues, and advances the high watermark. Readers
+//! may read up to the last stable offset, which is the same unless a transaction is open.
 //!
 //! The actor belongs to the [`PartitionProxy`], which every broker has for every partition. A [`Partition`] is a local
 //! replica. A broker without one reads from another broker ([`query`]).
 //!
-//! Invariant: start ≤ high watermark ≤ the log's end.
+//! Invariant: start ≤ last stable offset ≤ high watermark ≤ the log's end.
 
 mod actor;
 mod admission;
@@ -29,6 +29,7 @@ pub mod lag_cache;
 mod leader;
 mod leader_tracker;
 mod mailbox;
+pub mod offset_ranges;
 mod pending_batch;
 mod proxy;
 pub mod query;
@@ -42,6 +43,7 @@ pub mod series;
 mod set;
 mod state_machine;
 pub mod topics;
+pub mod transactions;
 
 use std::io;
 use std::sync::Arc;
@@ -63,15 +65,16 @@ pub use proxy::{PartitionProxy, PartitionState, ProxyContext};
 use queues::PartitionQueues;
 use retained::RetainedRecords;
 pub use set::{Partitions, find_in, newest_retained};
-use state_machine::{AppliedState, PartitionCommand};
+use state_machine::{AppliedState, EndOffsets, PartitionCommand};
 pub use state_machine::{
-    PartitionContext, PartitionStateMachine, base_manifest, is_remote_command, localized_state,
-    series_manifest, snapshot_files,
+    PartitionContext, PartitionStateMachine, base_manifest, base_version, is_remote_command,
+    localized_state, marker_version, series_manifest, snapshot_files,
 };
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use topics::TopicIndex;
+use transactions::{PartitionTransactions, TransactionMarker};
 
 use self::remote_log::{RemoteLog, RemoteLogChange};
 use crate::base::{BaseDir, PartitionBase};
@@ -113,7 +116,7 @@ pub struct Partition {
     applied_state: Arc<AppliedState>,
     mailbox: Mailbox,
     forward_receiver: ForwardReceiver,
-    high_watermark: watch::Receiver<Offset>,
+    ends: watch::Receiver<EndOffsets>,
 }
 
 impl Partition {
@@ -129,7 +132,7 @@ impl Partition {
                 group.roles(),
                 forward_sessions.clone(),
             ),
-            high_watermark: state_machine.high_watermark(),
+            ends: state_machine.watch_ends(),
             queues: state_machine.applied_state.queues.clone(),
             move_ready: Notify::new(),
             pinned_until: Default::default(),
@@ -281,15 +284,35 @@ impl Partition {
         from >= self.start() && from >= self.base().end()
     }
 
-    /// Returns the high watermark.
+    /// Returns the offset at which the partition ends for readers: the last stable offset.
     pub fn end(&self) -> Offset {
-        *self.high_watermark.borrow()
+        self.ends.borrow().last_stable
+    }
+
+    /// Returns the offset after the last replicated record. It lies beyond [`Self::end`] while a transaction is open.
+    pub fn high_watermark(&self) -> Offset {
+        self.ends.borrow().high_watermark
+    }
+
+    /// Waits until [`Self::end`] has reached an offset.
+    pub async fn wait_for_offset(&self, end: Offset) {
+        // The sender lives as long as the partition's group.
+        let _ = self.ends.clone().wait_for(|current| current.last_stable >= end).await;
     }
 
     /// Waits until the high watermark has reached an offset.
-    pub async fn wait_for_offset(&self, end: Offset) {
-        // The sender lives as long as the partition's group.
-        let _ = self.high_watermark.clone().wait_for(|current| *current >= end).await;
+    pub async fn wait_for_high_watermark(&self, end: Offset) {
+        let _ = self.ends.clone().wait_for(|current| current.high_watermark >= end).await;
+    }
+
+    pub fn transactions(&self) -> &PartitionTransactions {
+        &self.applied_state.transactions
+    }
+
+    /// Whether the partition belongs to a stream of one topic. No other partition has transactions.
+    pub fn has_single_topic(&self) -> bool {
+        let streams = self.applied_state.admission.streams.borrow();
+        streams.for_partition(self.id).is_some_and(|it| it.single_topic().is_some())
     }
 
     /// Returns the current time in microseconds since the Unix epoch. It comes from the clock that is used for
@@ -357,15 +380,21 @@ impl Partition {
     /// # Errors
     /// When this broker does not lead the partition, or it is not certain that the fence is stored.
     pub async fn write_fence(&self, version: u64) -> Result<Offset, StoreError> {
-        match self
-            .append(PendingBatch::command(PartitionCommand::Fence { version }.encode()))
-            .await?
-        {
+        match self.append(PendingBatch::command(&PartitionCommand::Fence { version })).await? {
             AppendResult::Contiguous(offset) => Ok(offset),
             AppendResult::PerRecord(_) => {
                 Err(StoreError::Internal("a fence has no records".to_owned()))
             }
         }
+    }
+
+    /// Writes a marker, after all records of its transactions that the partition will ever accept.
+    ///
+    /// # Errors
+    /// When this broker does not lead the partition, or it is not certain that the marker is stored.
+    pub async fn write_marker(&self, marker: TransactionMarker) -> Result<(), StoreError> {
+        self.transactions().fence(&marker);
+        self.append(PendingBatch::command(&PartitionCommand::Marker(marker))).await.map(drop)
     }
 
     /// Removes retained records on all replicas. Each is given as its topic and the offset at which it was first stored.

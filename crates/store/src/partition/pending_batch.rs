@@ -8,13 +8,13 @@
 //! only when the outcome of its records is known, which may be after the deadline.
 
 use aklight_common::record::{RawRecord, RecordBatch, RecordBatchBuilder};
-use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::PRODUCE_TIMEOUT;
 use super::append_result::{AppendResult, ProduceError};
 use super::forward_session::ForwardSessionId;
+use super::state_machine::PartitionCommand;
 
 /// The channel for the response to a caller.
 type ResponseSender = oneshot::Sender<Result<AppendResult, ProduceError>>;
@@ -50,6 +50,8 @@ pub struct PendingBatch {
     pub(super) streams_version: u64,
     /// Whether `body` is a command for the partition's state machine. It is neither merged nor forwarded.
     pub(super) is_command: bool,
+    /// Whether that command is a fence.
+    pub(super) is_fence: bool,
     waiters: Vec<BatchWaiter>,
 }
 
@@ -78,9 +80,11 @@ impl PendingBatch {
     }
 
     /// Returns a batch with a command, which is stored only if this broker leads the partition.
-    pub(super) fn command(command: Bytes) -> (Self, ResponseReceiver) {
-        let (batch, receiver) = Self::with_single_waiter(RecordBatch::opaque(command), 0, None);
-        (Self { is_command: true, ..batch }, receiver)
+    pub(super) fn command(command: &PartitionCommand) -> (Self, ResponseReceiver) {
+        let (batch, receiver) =
+            Self::with_single_waiter(RecordBatch::opaque(command.encode()), 0, None);
+        let is_fence = matches!(command, PartitionCommand::Fence { .. });
+        (Self { is_command: true, is_fence, ..batch }, receiver)
     }
 
     fn with_single_waiter(
@@ -97,14 +101,15 @@ impl PendingBatch {
             reply: Some(reply),
             permit,
         };
-        let (has_messages, streams_version, is_command) = (false, u64::MAX, false);
+        let (has_messages, streams_version) = (false, u64::MAX);
         (
             Self {
                 body,
                 sequenced,
                 has_messages,
                 streams_version,
-                is_command,
+                is_command: false,
+                is_fence: false,
                 waiters: vec![waiter],
             },
             receiver,
@@ -177,6 +182,7 @@ impl PendingBatch {
             has_messages,
             streams_version,
             is_command: false,
+            is_fence: false,
             waiters,
         })
     }

@@ -45,6 +45,7 @@ impl ProxyContext {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct PartitionState {
     pub start: u64,
+    /// See [`Partition::end`].
     pub end: u64,
     /// The disk space of the replica, in bytes.
     pub bytes: u64,
@@ -151,7 +152,7 @@ impl PartitionProxy {
         self.local().map_or_else(|| Offset(self.state().start), |local| local.start())
     }
 
-    /// Returns the high watermark, as in [`Self::state`].
+    /// Returns the last stable offset, as in [`Self::state`].
     #[inline]
     pub fn end(&self) -> Offset {
         let local = self.local.read().as_ref().map(|local| local.end());

@@ -132,6 +132,39 @@ impl PartitionProxy {
         }
     }
 
+    /// Runs a query that only the leader can serve, and repeats it until `deadline`.
+    ///
+    /// # Errors
+    /// That of the last attempt.
+    pub async fn query_leader<Q: PartitionQuery>(
+        self: &Arc<Self>,
+        query: &Q,
+        deadline: Instant,
+    ) -> Result<Q::Output, StoreError> {
+        let me = self.context.peers.me();
+        loop {
+            let Some(local) = self.local() else {
+                let wait = deadline.saturating_duration_since(Instant::now());
+                return Box::pin(query_remote(std::slice::from_ref(self), query, wait))
+                    .await
+                    .swap_remove(0);
+            };
+            let result = match local.group().role().leader(me).filter(|leader| *leader != me) {
+                None => query.run(&local).await,
+                Some(leader) => match call(leader, vec![self], query).await {
+                    Ok(mut responses) => {
+                        responses.swap_remove(0).map(|(_, output)| output).map_err(Into::into)
+                    }
+                    Err(error) => Err(StoreError::Unavailable(format!("broker {leader} {error}"))),
+                },
+            };
+            if result.is_ok() || self.is_deleted() || Instant::now() >= deadline {
+                return result;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Whether the partition's stream was deleted.
     pub fn is_deleted(&self) -> bool {
         self.context.streams.borrow().is_deleted(self.id)

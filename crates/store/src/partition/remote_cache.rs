@@ -121,7 +121,7 @@ impl PartitionQuery for SequencesQuery {
     type Output = (u64, Vec<ProducerCheckpoint>);
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
-        Ok((replica.end().0, replica.sequences()))
+        Ok((replica.high_watermark().0, replica.sequences()))
     }
 }
 
@@ -141,7 +141,7 @@ impl PartitionProxy {
         read: impl FnOnce(&ProducerSequences) -> T,
     ) -> Option<T> {
         if let Some(local) = &*self.local.read() {
-            return (local.end().0 >= end).then(|| read(&local.applied_state.sequences));
+            return (local.high_watermark().0 >= end).then(|| read(&local.applied_state.sequences));
         }
         if let Some((.., sequences)) =
             self.sequences.copy.read().as_ref().filter(|it| it.0 >= end && it.1 >= version)

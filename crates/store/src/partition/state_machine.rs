@@ -1,7 +1,8 @@
-//! Applies committed records to a partition's state: counts topics, tracks producer sequences, and advances the high
-//! watermark.
+//! Applies committed records to a partition's state: counts topics, tracks producer sequences and transactions, and
+//! advances the high watermark.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -25,6 +26,7 @@ use super::series::{
     PartitionSeries, SharedSeriesState, is_sample_topic, local_block_file, may_have_samples,
 };
 use super::topics::{TopicIndex, TopicsCheckpoint};
+use super::transactions::{PartitionTransactions, TransactionMarker, TransactionsCheckpoint};
 use crate::base::{BaseBounds, BaseDir, BaseManifest, PartitionBase};
 use crate::replication::{CommittedEntry, ReplicatedStateMachine, SnapshotFile};
 use crate::streams::StreamTable;
@@ -53,6 +55,17 @@ pub(super) enum PartitionCommand {
     ReleaseRetained(Vec<(String, u64)>),
     /// Records an upload to the object store, or a deletion from it.
     Remote(RemoteLogChange),
+    /// Commits and aborts transactions.
+    Marker(TransactionMarker),
+}
+
+/// How far the records of a partition can be read.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct EndOffsets {
+    /// The offset after the last record that a majority has stored.
+    pub high_watermark: Offset,
+    /// No record before this offset belongs to an open transaction.
+    pub last_stable: Offset,
 }
 
 impl PartitionCommand {
@@ -70,6 +83,7 @@ pub struct AppliedState {
     pub queues: Arc<PartitionQueues>,
     /// The position of each topic's retained record, which retention must not delete.
     pub retained: RetainedRecords,
+    pub transactions: PartitionTransactions,
     pub(super) admission: AdmissionControl,
     latest_us: AtomicU64,
 }
@@ -90,7 +104,7 @@ pub struct PartitionStateMachine {
     pub(super) dir: BaseDir,
     pub(super) remote_log: RwLock<Arc<RemoteLog>>,
     pub(super) series: PartitionSeries,
-    high_watermark: watch::Sender<Offset>,
+    ends: watch::Sender<EndOffsets>,
     commits: Arc<watch::Sender<u64>>,
 }
 
@@ -115,6 +129,8 @@ struct PartitionCheckpoint {
     series: Option<Manifest>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     remote: Option<RemoteLog>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    transactions: Option<TransactionsCheckpoint>,
 }
 
 /// Splits the state of a partition into its two parts, and decodes the first.
@@ -152,7 +168,15 @@ pub fn snapshot_files(state: &[u8]) -> io::Result<Vec<SnapshotFile>> {
     Ok(base.chain(series_manifest(state)?.blocks.iter().filter_map(local_block_file)).collect())
 }
 
-/// Returns the state that a partition has if its objects are local files.
+/// Returns the highest version of a marker that has decided what the base in a snapshot holds.
+///
+/// # Errors
+/// When the bytes are not the state in a checkpoint or snapshot.
+pub fn base_version(state: &[u8]) -> io::Result<u64> {
+    Ok(decode_state(state)?.0.transactions.map_or(0, |it| it.base_version))
+}
+
+/// Returns the state of a snapshot for a new cluster: its objects are local files, and it has had no marker.
 ///
 /// # Errors
 /// When the bytes are not the state in a checkpoint or snapshot.
@@ -164,13 +188,21 @@ pub fn localized_state(state: &[u8]) -> io::Result<Vec<u8>> {
         .flat_map(|base| &mut base.files)
         .for_each(|file| *file = file.localized());
     saved.series.iter_mut().flat_map(|it| &mut it.blocks).for_each(|block| block.is_remote = false);
-    saved.remote = None;
+    (saved.remote, saved.transactions) = (None, None);
     encode_state(&saved, queue_state)
 }
 
 /// Whether a command in a partition's log concerns the object store.
 pub fn is_remote_command(command: &[u8]) -> bool {
     matches!(serde_json::from_slice(command), Ok(PartitionCommand::Remote(_)))
+}
+
+/// Returns the version of a command in a partition's log, if it is a marker.
+pub fn marker_version(command: &[u8]) -> Option<u64> {
+    match serde_json::from_slice(command) {
+        Ok(PartitionCommand::Marker(marker)) => Some(marker.version),
+        _ => None,
+    }
 }
 
 fn encode_state(checkpoint: &PartitionCheckpoint, queue_state: &[u8]) -> io::Result<Vec<u8>> {
@@ -186,7 +218,7 @@ impl PartitionStateMachine {
     pub fn new(context: PartitionContext) -> Self {
         let PartitionContext { id, timestamps, commits, streams, dir, shared_quota_bytes, series } =
             context;
-        let (topics, base, sequences, retained, latest_us) = Default::default();
+        let (topics, base, sequences, retained, transactions, latest_us) = Default::default();
         let queues = Arc::new(PartitionQueues::new(timestamps.clone()));
         let admission = AdmissionControl::new(id, streams, shared_quota_bytes);
         let applied_state = Arc::new(AppliedState {
@@ -194,6 +226,7 @@ impl PartitionStateMachine {
             timestamps,
             queues,
             retained,
+            transactions,
             admission,
             latest_us,
         });
@@ -204,7 +237,7 @@ impl PartitionStateMachine {
             series: PartitionSeries::new(&dir, series),
             dir,
             remote_log: RwLock::default(),
-            high_watermark: watch::channel(Offset(0)).0,
+            ends: watch::Sender::default(),
             commits,
         }
     }
@@ -242,7 +275,7 @@ impl PartitionStateMachine {
     }
 
     fn apply_command(&self, index: RaftIndex, command: &[u8]) -> io::Result<()> {
-        let AppliedState { admission, retained, .. } = &*self.applied_state;
+        let AppliedState { admission, retained, transactions, .. } = &*self.applied_state;
         match serde_json::from_slice(command)? {
             PartitionCommand::Fence { version } => {
                 admission.fence_version.fetch_max(version, Ordering::AcqRel);
@@ -253,19 +286,36 @@ impl PartitionStateMachine {
             PartitionCommand::Remote(change) => {
                 Arc::make_mut(&mut self.remote_log.write()).apply(index, change)
             }
+            PartitionCommand::Marker(marker) => {
+                transactions.apply(&marker);
+                self.publish_ends(self.high_watermark());
+            }
         }
         Ok(())
     }
 
-    /// Returns a receiver that follows the high watermark.
-    pub fn high_watermark(&self) -> watch::Receiver<Offset> {
-        self.high_watermark.subscribe()
+    /// Returns a receiver that follows the high watermark and the last stable offset.
+    pub fn watch_ends(&self) -> watch::Receiver<EndOffsets> {
+        self.ends.subscribe()
+    }
+
+    fn high_watermark(&self) -> Offset {
+        self.ends.borrow().high_watermark
+    }
+
+    /// Sets the high watermark, derives the last stable offset, and wakes the readers. Returns the former high watermark.
+    fn publish_ends(&self, high_watermark: Offset) -> Offset {
+        let unstable = self.applied_state.transactions.first_unstable();
+        let last_stable = unstable.map_or(high_watermark, |(_, offset)| offset);
+        let before = self.ends.send_replace(EndOffsets { high_watermark, last_stable });
+        self.commits.send_modify(|commits| *commits += 1);
+        before.high_watermark
     }
 
     fn apply_records(&self, entry: &CommittedEntry<'_>) -> io::Result<()> {
         let mut corruption = None;
         let mut latest_us = entry.body.first_time_us;
-        let mut sequenced = Vec::new();
+        let (mut sequenced, mut branches) = (Vec::new(), Vec::<(u64, Range<u64>)>::new());
         let (mut kinds, mut has_headers, mut has_sample_payload) =
             (TopicKinds::default(), false, false);
         let records = decode_records(entry, &mut corruption, &mut kinds);
@@ -273,6 +323,13 @@ impl PartitionStateMachine {
             latest_us = latest_us.max(record.time_us);
             if let Some(sequence) = record.sequence {
                 sequenced.push((sequence.producer, sequence.sequence, offset));
+                match (record.attributes.branch(), branches.last_mut()) {
+                    (None, _) => {}
+                    (Some(branch), Some((last, run))) if (branch, offset.0) == (*last, run.end) => {
+                        run.end += 1
+                    }
+                    (Some(branch), _) => branches.push((branch, offset.0..offset.0 + 1)),
+                }
             }
             has_headers |=
                 !record.attributes.is_none() && record.attributes.headers().next().is_some();
@@ -283,6 +340,12 @@ impl PartitionStateMachine {
         if !sequenced.is_empty() {
             self.applied_state.sequences.store(sequenced.into_iter());
         }
+        self.applied_state.transactions.add(
+            entry.index,
+            entry.base_offset,
+            entry.body.bytes.len() as u64,
+            branches,
+        );
         self.observe_timestamp(latest_us);
         if kinds.has_samples && has_sample_payload {
             self.series.observe(
@@ -314,6 +377,7 @@ impl PartitionStateMachine {
         &self,
         topics: TopicsCheckpoint,
         base: BaseManifest,
+        transactions: Option<TransactionsCheckpoint>,
         below: Offset,
     ) -> io::Result<Vec<u8>> {
         let sequences = Some(self.applied_state.sequences.save(below));
@@ -329,6 +393,7 @@ impl PartitionStateMachine {
             series: Some(self.series.tsdb.manifest()).filter(|manifest| manifest.next_offset > 0),
             remote: Some(RemoteLog::clone(&self.remote_log.read()))
                 .filter(|it| *it != RemoteLog::default()),
+            transactions,
         };
         let queue_state = self.applied_state.queues.table().save()?;
         encode_state(&checkpoint, &queue_state)
@@ -382,15 +447,13 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         }
         self.apply_records(entry)?;
         let end = Offset(entry.base_offset.0 + u64::from(entry.body.records));
-        let before = self.high_watermark.send_replace(end);
+        let before = self.publish_ends(end);
         assert!(before <= entry.base_offset, "the high watermark never goes back");
-        self.commits.send_modify(|commits| *commits += 1);
         Ok(())
     }
 
     fn skip_lost(&self, upto: Offset) {
-        self.high_watermark.send_modify(|end| *end = (*end).max(upto));
-        self.commits.send_modify(|commits| *commits += 1);
+        self.publish_ends(self.high_watermark().max(upto));
     }
 
     fn checkpoint(&self) -> io::Result<Vec<u8>> {
@@ -398,7 +461,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
             let base = self.base.read();
             (self.topics.save(), base.manifest())
         };
-        self.save(topics, base, Offset(u64::MAX))
+        self.save(topics, base, self.applied_state.transactions.checkpoint(), Offset(u64::MAX))
     }
 
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
@@ -415,14 +478,14 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         *queues.table() = QueueTable::restore(queue_state, queues.now())?;
         self.topics.restore(saved.topics, &base);
         self.applied_state.retained.restore(saved.retained);
+        self.applied_state.transactions.restore(saved.transactions);
         self.series.restore(saved.series.as_ref(), next_offset);
         match saved.sequences {
             Some(sequences) => self.applied_state.sequences.restore(sequences),
             None => self.applied_state.sequences.restore_v1(&saved.producers),
         }
         self.observe_timestamp(self.topics.latest_us());
-        self.high_watermark.send_replace(next_offset);
-        self.commits.send_modify(|commits| *commits += 1);
+        self.publish_ends(next_offset);
         Ok(())
     }
 
@@ -431,7 +494,8 @@ impl ReplicatedStateMachine for PartitionStateMachine {
     /// current state of the queues and the current blocks, and the receiver ignores the records that these already cover.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         let base = self.base.read().manifest_at(start);
-        Some(self.save(TopicsCheckpoint::default(), base, start))
+        let transactions = self.applied_state.transactions.snapshot();
+        Some(self.save(TopicsCheckpoint::default(), base, transactions, start))
     }
 
     fn files(&self) -> Vec<SnapshotFile> {
@@ -507,7 +571,7 @@ mod tests {
         let (follower, _) = new_state_machine();
         apply(&follower, 0, "of another history", &[7]);
         follower.restore(Offset(2), &snapshot).expect("it is read");
-        assert_eq!(*follower.high_watermark().borrow(), Offset(2));
+        assert_eq!(follower.high_watermark(), Offset(2));
         assert!(follower.topics.matching(&"#".parse().expect("a pattern")).is_empty());
         assert_eq!(lookup(&follower, 2), SequenceStatus::Stored(Offset(1)));
         assert_eq!(lookup(&follower, 3), SequenceStatus::New);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::barrier::READ_TIMEOUT;
 use crate::error::StoreError;
 use crate::partition::query::{ByteString, PartitionQuery};
-use crate::partition::{Partition, is_remote_command};
+use crate::partition::{Partition, is_remote_command, marker_version};
 use crate::replication::spawn_blocking_io;
 
 /// The size of a response, in bytes. One with entries may be larger by an entry.
@@ -29,6 +29,8 @@ pub enum BackupQuery {
     File { name: String, position: u64 },
     /// The next entries, as a list of [`BackupEntry`].
     Entries { first: u64, last: u64 },
+    /// No part. It pins a partition that has had transactions, before its copy begins.
+    Pin,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -55,6 +57,16 @@ pub struct BackupEntry {
     records: u32,
     times_us: [u64; 2],
     body: ByteString,
+}
+
+impl BackupEntry {
+    /// Makes the entry a blank one if it is a marker with a version above `version`.
+    pub fn without_marker_after(self, version: u64) -> Self {
+        if matches!(self.kind, EntryKind::Command) && marker_version(&self.body.0) > Some(version) {
+            return Self { kind: EntryKind::Blank, body: ByteString::default(), ..self };
+        }
+        self
+    }
 }
 
 impl From<Batch> for BackupEntry {
@@ -113,6 +125,9 @@ impl PartitionQuery for BackupQuery {
         let failed = |error: &dyn std::fmt::Display| {
             StoreError::Unavailable(format!("partition {}: {error}", replica.id))
         };
+        if matches!(self, Self::Pin) && !replica.transactions().is_used() {
+            return Ok(ByteString::default());
+        }
         if matches!(self, Self::Manifest) && replica.names_deleted_objects() {
             replica.unpin();
             return Err(failed(&"its retention has not caught up with the leader's yet"));
@@ -146,6 +161,7 @@ impl BackupQuery {
                 };
                 postcard::to_allocvec(&manifest).map_err(io::Error::other)
             }
+            Self::Pin => Ok(Vec::new()),
             Self::File { name, position } => read_file(partition, name, *position),
             Self::Entries { first, last } => {
                 let batches = partition.log.read_indexes(

@@ -34,7 +34,7 @@ pub struct LagCounter<'a> {
     cache: &'a mut LagCache,
     /// No read or search begins after this time.
     pub deadline: Instant,
-    /// The high watermark up to which a selection is counted, and the offset after its last record.
+    /// The last stable offset up to which a selection is counted, and the offset after its last record.
     ends: HashMap<(PartitionId, Arc<TopicSelection>), (Offset, Offset)>,
     counts: HashMap<CountKey, u64>,
 }
@@ -85,9 +85,11 @@ impl<'a> LagCounter<'a> {
         has_all: bool,
     ) -> Result<u64, StoreError> {
         let from = from.max(partition.start());
-        let base = partition.base();
-        if from >= partition.end() || has_all && from >= base.end() {
-            return Ok(partition.end().0.saturating_sub(from.0));
+        let end = partition.end();
+        let (aborted, base) = (partition.transactions().aborted(), partition.base());
+        if from >= end || has_all && from >= base.end() {
+            let aborted = aborted.map_or(0, |it| it.count(from.0..end.0));
+            return Ok(end.0.saturating_sub(from.0) - aborted);
         }
         let (end, selection_end) = self.ends(partition, selection)?;
         if from >= end.min(selection_end) {
@@ -120,14 +122,14 @@ impl<'a> LagCounter<'a> {
             return Ok(*ends);
         }
         self.check_deadline()?;
-        // The high watermark is read first, so that the topic index has all records before it.
+        // The end is read first, so that the topic index has all records before it.
         let end = partition.end();
         let topics = selection.included.iter().flat_map(|it| partition.topics.search(it)).flatten();
         let selection_end = topics.map(|(_, stats)| Offset(stats.last + 1)).max();
         Ok(*self.ends.entry(key).or_insert((end, selection_end.unwrap_or_default())))
     }
 
-    /// Counts a range that ends at the high watermark of [`Self::ends`], unless this request has already done so.
+    /// Counts a range that ends at the last stable offset of [`Self::ends`], unless this request has already done so.
     fn count_once(
         &mut self,
         partition: &Partition,
@@ -141,7 +143,8 @@ impl<'a> LagCounter<'a> {
         let filter = |topic: &str| selection.matches(topic);
         loop {
             self.check_deadline()?;
-            let (base, id) = (partition.base(), partition.id);
+            let (aborted, base, id) =
+                (partition.transactions().aborted(), partition.base(), partition.id);
             let in_base = count_in_base(&base, &range, &filter)
                 .map_err(|error| reader::base_error(partition, &error))?;
             let from = range.start.max(base.end()).min(range.end);
@@ -149,6 +152,9 @@ impl<'a> LagCounter<'a> {
                 partition.log.count_records(from, range.end, &filter).map_err(|error| {
                     StoreError::Internal(format!("partition {id} cannot be read: {error}"))
                 })?;
+            // A partition with aborted records has one topic, so the filter selects all of them or no record at all.
+            let in_log =
+                in_log.saturating_sub(aborted.map_or(0, |it| it.count(from.0..range.end.0)));
             // Otherwise records have moved from the log to the base during the count.
             if partition.base().end() == base.end() {
                 return Ok(*self.counts.entry(key).or_insert(in_base + in_log));

@@ -269,7 +269,13 @@ impl PartitionQuery for TopicsQuery {
                 ));
                 continue;
             }
-            for (step, topics) in replica.topics.search(pattern).enumerate() {
+            for (step, mut topics) in replica.topics.search(pattern).enumerate() {
+                if let [(topic, stats)] = &mut topics[..]
+                    && replica.has_single_topic()
+                {
+                    *stats = committed_stats(replica, topic, *stats)?;
+                    topics.retain(|(_, stats)| stats.records > 0);
+                }
                 add(topics);
                 if step > 0 {
                     yield_now().await;
@@ -278,6 +284,31 @@ impl PartitionQuery for TopicsQuery {
         }
         Ok(found)
     }
+}
+
+/// Corrects the statistics of a partition's only topic for the records that are aborted, or not stable yet.
+fn committed_stats(
+    replica: &Partition,
+    topic: &str,
+    stats: TopicStats,
+) -> Result<TopicStats, StoreError> {
+    let end = replica.end().min(Offset(stats.last + 1));
+    let (aborted, base) = (replica.transactions().aborted().unwrap_or_default(), replica.base());
+    let hidden = stats.last + 1 - end.0 + aborted.count(base.bounds.end..end.0);
+    let mut committed = TopicStats { records: stats.records.saturating_sub(hidden), ..stats };
+    match (aborted.last_absent(end).filter(|last| *last >= base.end()), base.latest(topic)) {
+        (Some(last), _) if last.0 == stats.last => {}
+        (Some(last), _) => reader::read_at_offsets(replica, &[last], &mut |_, offset, record| {
+            (committed.last, committed.last_time_us) = (offset.0, record.time_us);
+        })?,
+        (None, Some(latest)) => {
+            (committed.last, committed.last_time_us) = (latest.last, latest.last_time_us)
+        }
+        (None, None) => {}
+    }
+    // The newest record may have been deleted in the meantime.
+    let is_readable = committed.last < end.0 && !aborted.contains(Offset(committed.last));
+    Ok(if is_readable { committed } else { TopicStats { records: 0, ..committed } })
 }
 
 /// Returns whether a reader of the pattern misses a record if it skips from this offset to the log start offset.

@@ -1,14 +1,17 @@
 //! Reads the records of one partition, from an offset on.
+//!
+//! Invariant: only [`read_uncommitted`] returns an aborted record.
 
 use std::ops::Range;
 
-use aklight_common::record::Record;
+use aklight_common::record::{Record, RecordBatchBuilder};
 use aklight_common::{Offset, PartitionId};
 use aklight_log::{Batch, ReadError};
 
-use crate::base::{BaseReadError, PartitionBase};
+use crate::base::{BaseReadError, PartitionBase, batch_of_run};
 use crate::error::{LogGap, StoreError};
 use crate::partition::Partition;
+use crate::partition::offset_ranges::OffsetRanges;
 
 /// The number of bytes of the log that are read at once. It is large enough that the system call costs
 /// little, and small enough that many readers can each have a buffer of this size.
@@ -50,8 +53,8 @@ impl ReadAheadSize {
 /// The function that receives the records that were read.
 pub type RecordSink<'a> = &'a mut dyn FnMut(PartitionId, Offset, &Record<'_>);
 
-/// Reads batches, starting with the batch that contains the offset `from`, up to the offset `to` (exclusive).
-/// The list is empty if no record is stored there yet.
+/// Reads batches, starting with the batch that contains the offset `from`, up to the offset `to` (exclusive) or
+/// the last stable offset. The list is empty only if there is no committed record in that range.
 ///
 /// # Errors
 /// A [`LogGap`] if the records were deleted, or are corrupt and have no other replica; `Unavailable` if they are
@@ -69,7 +72,7 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch
 /// # Errors
 /// Fails in the same cases as [`read`].
 pub fn read_one(partition: &Partition, offset: Offset) -> Result<Vec<Batch>, StoreError> {
-    read_base_or_log(partition, offset..Offset(u64::MAX), 1, |partition, _| {
+    read_committed(partition, offset..Offset(u64::MAX), 1, |partition, _| {
         partition.deleted_before()
     })
 }
@@ -84,7 +87,7 @@ pub fn read_including_deleted(
     to: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, StoreError> {
-    read_base_or_log(partition, from..to, bytes_max, |_, _| Offset(0))
+    read_committed(partition, from..to.min(partition.end()), bytes_max, |_, _| Offset(0))
 }
 
 /// Reads like [`read`], but stops after about `bytes_max` bytes.
@@ -97,9 +100,70 @@ pub fn read_with_byte_limit(
     to: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, StoreError> {
-    read_base_or_log(partition, from..to, bytes_max, |partition, base| {
-        Offset(base.bounds.start).max(partition.deleted_before())
-    })
+    read_committed(partition, from..to.min(partition.end()), bytes_max, first_readable)
+}
+
+/// Reads like [`read_with_byte_limit`], but also the records of open transactions, and those aborted ones that are still
+/// stored. `to` may be the high watermark.
+///
+/// # Errors
+/// Fails in the same cases as [`read`].
+pub fn read_uncommitted(
+    partition: &Partition,
+    from: Offset,
+    to: Offset,
+    bytes_max: usize,
+) -> Result<Vec<Batch>, StoreError> {
+    read_base_or_log(partition, from..to, bytes_max, first_readable)
+}
+
+fn first_readable(partition: &Partition, base: &PartitionBase) -> Offset {
+    Offset(base.bounds.start).max(partition.deleted_before())
+}
+
+/// Like [`read_base_or_log`], but leaves out the aborted records.
+fn read_committed(
+    partition: &Partition,
+    offsets: Range<Offset>,
+    bytes_max: usize,
+    start: fn(&Partition, &PartitionBase) -> Offset,
+) -> Result<Vec<Batch>, StoreError> {
+    let Some(aborted) = partition.transactions().aborted() else {
+        return read_base_or_log(partition, offsets, bytes_max, start);
+    };
+    // The first record of the read is not aborted, so the result is not empty without need.
+    let (from, mut committed) = (aborted.next_absent(offsets.start), Vec::new());
+    for batch in read_base_or_log(partition, from..offsets.end, bytes_max, start)? {
+        match aborted.count(batch.header.base_offset.0..batch.header.end_offset().0) {
+            0 => committed.push(batch),
+            count if count == u64::from(batch.header.records) => {}
+            _ => push_committed_runs(&batch, from, &aborted, &mut committed)?,
+        }
+    }
+    Ok(committed)
+}
+
+/// Adds a batch to `batches` for each run of records at or after `from` that are not aborted.
+fn push_committed_runs(
+    batch: &Batch,
+    from: Offset,
+    aborted: &OffsetRanges,
+    batches: &mut Vec<Batch>,
+) -> Result<(), StoreError> {
+    let mut run = RecordBatchBuilder::new();
+    for record in records(batch, from) {
+        let (offset, record) = record?;
+        if aborted.contains(offset) {
+            continue;
+        }
+        run.push(&record);
+        let end = offset.next();
+        if end == batch.header.end_offset() || aborted.contains(end) {
+            let first = Offset(end.0 - u64::from(run.records()));
+            batches.push(batch_of_run(first, std::mem::take(&mut run)));
+        }
+    }
+    Ok(())
 }
 
 /// Reads from the base or from the log. `start` returns the first offset that may be read.

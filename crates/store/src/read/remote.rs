@@ -28,6 +28,8 @@ pub fn try_read(
     to: Offset,
 ) -> Option<Result<(Vec<Batch>, Offset), StoreError>> {
     if let Some(local) = proxy.local() {
+        // The caller may have `to` from another replica.
+        let to = to.min(local.end()).max(from);
         return Some(reader::read(&local, from, to).map(|batches| {
             let end = batches.last().map_or(to, |last| last.header.end_offset());
             (batches, end)

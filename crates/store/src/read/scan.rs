@@ -29,8 +29,18 @@ const SLOW_SEARCH_TOPICS: usize = 16 << 10;
 /// not yield more often, because each yield wakes a thread.
 const YIELD_AFTER_BYTES: usize = 256 << 10;
 
-/// Decides which topics a scan returns.
+/// Which records of transactions a reader gets, as in Kafka.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IsolationLevel {
+    /// The records before the last stable offset that are not aborted.
+    ReadCommitted,
+    /// All stored records before the high watermark.
+    ReadUncommitted,
+}
+
+/// Decides which records a scan returns.
 pub struct TopicFilter {
+    isolation: IsolationLevel,
     pattern: Pattern,
     matcher: TopicMatcher,
     /// The permissions of the reader. If they cover the whole pattern, `Acl::UNLIMITED` is stored instead, so that
@@ -53,12 +63,19 @@ impl TopicFilter {
             index_matcher.matches(topic.as_bytes()) && allowed.can_read(topic.as_bytes())
         });
         Self {
+            isolation: IsolationLevel::ReadCommitted,
             pattern: pattern.clone(),
             matcher: TopicMatcher::new(pattern),
             acl,
             predicate,
             literal,
         }
+    }
+
+    /// Sets the isolation level. Only a broker with a replica of the partition can read uncommitted records.
+    #[must_use]
+    pub fn with_isolation(self, isolation: IsolationLevel) -> Self {
+        Self { isolation, ..self }
     }
 
     /// Whether a topic matches.
@@ -153,7 +170,13 @@ impl<'a> TopicScan<'a> {
             }
         });
         Self {
-            end: local.as_ref().map_or_else(|| proxy.end(), |(partition, _)| partition.end()),
+            end: match (&local, filter.isolation) {
+                (Some((partition, _)), IsolationLevel::ReadUncommitted) => {
+                    partition.high_watermark()
+                }
+                (Some((partition, _)), IsolationLevel::ReadCommitted) => partition.end(),
+                (None, _) => proxy.end(),
+            },
             scanned: from,
             proxy,
             local,
@@ -228,13 +251,21 @@ impl<'a> TopicScan<'a> {
         *next = self.from;
         if is_indexed
             && self.read_ahead.is_first()
+            && partition.transactions().aborted().is_none()
             && let Some(part) = partition.log.read_chunk(self.from, *end, self.timestamps)
         {
             *next = part.end_offset.max(*next);
             self.bytes_since_yield += part.bytes.len();
             return Ok(self.filter.may_match_batch(&part.bytes).then_some(part));
         }
-        let batches = reader::read_with_byte_limit(partition, self.from, *end, bytes)?;
+        let batches = match self.filter.isolation {
+            IsolationLevel::ReadCommitted => {
+                reader::read_with_byte_limit(partition, self.from, *end, bytes)
+            }
+            IsolationLevel::ReadUncommitted => {
+                reader::read_uncommitted(partition, self.from, *end, bytes)
+            }
+        }?;
         if batches.is_empty() {
             *next = *end;
         }
@@ -243,6 +274,10 @@ impl<'a> TopicScan<'a> {
     }
 
     async fn read_remote(&mut self) -> Result<(), StoreError> {
+        if self.filter.isolation == IsolationLevel::ReadUncommitted {
+            let text = format!("partition {} has moved to other brokers", self.proxy.id);
+            return Err(StoreError::Unavailable(text));
+        }
         // A reader that has waited for these records finds them in the cache.
         let cached = self
             .proxy

@@ -377,8 +377,8 @@ impl SubscriptionSet {
         has_lost
     }
 
-    /// Returns a filter that selects the records to send to this connection, from the offset `from` up to the high
-    /// watermark `end`. The filter counts its pattern-matching steps in `nodes_visited`, so that the caller can limit
+    /// Returns a filter that selects the records to send to this connection, from the offset `from` up to the last
+    /// stable offset `end`. The filter counts its pattern-matching steps in `nodes_visited`, so that the caller can limit
     /// the work.
     #[must_use]
     pub fn pending_records<'a>(
@@ -407,7 +407,7 @@ pub struct PendingRecords<'a> {
     pub partition: PartitionId,
     /// The offset from which records are matched against the subscriptions.
     pub from: Offset,
-    /// The high watermark.
+    /// The last stable offset.
     pub end: Offset,
     nodes_visited: &'a Cell<usize>,
 }

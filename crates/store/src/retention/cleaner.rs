@@ -5,6 +5,8 @@
 //! replaces. So it never needs more than the disk's reserve. Its order makes a crash harmless: the file is synced, the
 //! base and the topic counts change together, a checkpoint saves both, and only then are entries or files deleted.
 //!
+//! Only entries before the last stable offset are purged, and their aborted records do not survive.
+//!
 //! A tombstone is dropped only before `BaseBounds::compacted_end`, where no older record of its key is left.
 
 use std::collections::HashMap;
@@ -18,9 +20,10 @@ use aklight_log::{Batch, ReadError, TopicCounts};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 
-use super::required::{RequiredRecords, release_superseded};
+use super::required::{release_superseded, required_records};
 use crate::base::{BaseBounds, BaseFile, BaseFileWriter, PartitionBase};
 use crate::error::StoreError;
+use crate::partition::offset_ranges::OffsetRanges;
 use crate::partition::remote_log::RemoteSegment;
 use crate::partition::{Partition, Partitions};
 use crate::read::reader;
@@ -62,7 +65,8 @@ pub(super) struct CleanupPlan {
 struct Cleaner {
     partition: Arc<Partition>,
     plan: CleanupPlan,
-    required: RequiredRecords,
+    required: OffsetRanges,
+    aborted: Arc<OffsetRanges>,
     /// The offset of the newest record of each topic and key among the records that are compacted for the first time.
     newest: HashMap<Box<[u8]>, Offset, RandomState>,
     file_bytes_max: u64,
@@ -105,6 +109,9 @@ pub(super) async fn clean(
         spawn_blocking_io(move || last_purged_entry(&partition, &plan)).await?
     };
     let end = purge.map_or(partition.base().end(), |(_, end)| end);
+    if purge.is_some() {
+        partition.transactions().begin_purge();
+    }
     // A broker of an older release would ignore the base of a snapshot.
     let supports_base = partitions.streams().version() > 0;
     if let Err(error) = release_superseded(partitions, partition, end).await {
@@ -152,6 +159,7 @@ pub(super) async fn clean(
     while let Some(upto) = plan.purge.filter(|upto| Some(*upto) > purged()) {
         group.purge(cleaner.run(move |cleaner| cleaner.move_to_base(upto, end)).await?).await?;
     }
+    partition.transactions().end_purge(partition.log.bounds().start_offset);
     loop {
         let files = partition.base().files.clone();
         let is_mergeable = |[first, second]: &&[Arc<BaseFile>; 2]| {
@@ -173,20 +181,30 @@ pub(super) fn end_of(partition: &Partition, index: RaftIndex) -> Option<Offset> 
     partition.log.offset_of(index.next()).or_else(read)
 }
 
+/// Returns the last applied entry that precedes all open transactions.
+pub(super) fn last_stable_entry(partition: &Partition) -> Option<RaftIndex> {
+    // In the other order, a transaction could begin in between.
+    let applied = partition.group().applied()?;
+    match partition.transactions().first_unstable() {
+        Some((unstable, _)) => Some(applied.min(RaftIndex(unstable.0.checked_sub(1)?))),
+        None => Some(applied),
+    }
+}
+
 /// Returns the entry up to which a plan purges the log and its end offset, or `None` if it purges nothing.
 fn last_purged_entry(
     partition: &Partition,
     plan: &CleanupPlan,
 ) -> io::Result<Option<(RaftIndex, Offset)>> {
     let (log, offset) = (&partition.log, plan.start.max(plan.compaction_end.unwrap_or_default()));
-    let Some(applied) = partition.group().applied() else { return Ok(None) };
+    let Some(stable) = last_stable_entry(partition) else { return Ok(None) };
     let mut upto = plan.purge;
     if offset > log.bounds().start_offset
         && upto.and_then(|upto| end_of(partition, upto)) < Some(offset)
     {
-        upto = upto.max(if end_of(partition, applied) <= Some(offset) {
+        upto = upto.max(if end_of(partition, stable) <= Some(offset) {
             // The entries after the last record are purged too, because they would keep its segment on the disk.
-            Some(applied)
+            Some(stable)
         } else {
             let batches = log
                 .read_offsets(Offset(offset.0 - 1), Offset(u64::MAX), 1)
@@ -194,7 +212,7 @@ fn last_purged_entry(
             batches.first().map(|batch| batch.header.index)
         });
     }
-    let upto = upto.map(|upto| upto.min(applied)).filter(|upto| *upto >= log.bounds().first);
+    let upto = upto.map(|upto| upto.min(stable)).filter(|upto| *upto >= log.bounds().first);
     Ok(upto.and_then(|upto| Some((upto, end_of(partition, upto)?))))
 }
 
@@ -214,11 +232,11 @@ impl Cleaner {
         plan: CleanupPlan,
         end: Offset,
     ) -> io::Result<Self> {
-        let required =
-            RequiredRecords::collect(partitions, &partition, end).map_err(io::Error::other)?;
+        let required = required_records(partitions, &partition, end).map_err(io::Error::other)?;
         let file_bytes_max = partitions.stream_defaults().segment_bytes / 2;
+        let aborted = partition.transactions().aborted().unwrap_or_default();
         let mut cleaner =
-            Self { partition, plan, required, newest: HashMap::default(), file_bytes_max };
+            Self { partition, plan, required, aborted, newest: HashMap::default(), file_bytes_max };
         if let Some(compaction_end) = cleaner.plan.compaction_end {
             cleaner.plan.compaction_end =
                 Some(cleaner.read_keys(compaction_end.min(end)).map_err(io::Error::other)?);
@@ -256,8 +274,11 @@ impl Cleaner {
     }
 
     fn survives(&self, offset: Offset, record: &Record<'_>, buffer: &mut Vec<u8>) -> bool {
-        if self.required.next(offset) == Some(offset) {
+        if self.required.contains(offset) {
             return true;
+        }
+        if self.aborted.contains(offset) {
+            return false;
         }
         let has_expired =
             record.attributes.has_null_payload() && Some(offset) < self.plan.tombstones_before;

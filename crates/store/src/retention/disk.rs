@@ -10,7 +10,8 @@
 //! When space is short, the stream that uses most loses its oldest records. The streams of one account count as one, so
 //! that more streams give an account no larger share. The streams `audit` and `state` are never shortened, and neither
 //! is a stream without limits or with tiered storage. Such a stream refuses records instead, before other streams lose theirs. The blocks of the
-//! series stores count as used space, and `series/maintenance.rs` keeps them within half of it.
+//! series stores count as used space, and `series/maintenance.rs` keeps them within half of it. The records after an
+//! open transaction cannot be deleted either, so a partition with too many of them also refuses records when space is short.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -33,6 +34,9 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The streams without limits may always use this percentage of the space for records, in equal shares.
 const UNLIMITED_PERCENT: u64 = 50;
+
+/// The records after open transactions may always use this percentage of the space for records.
+const UNSTABLE_PERCENT: u64 = 10;
 
 /// The quota for retained records, as a percentage of the space for records.
 const RETAINED_PERCENT: u64 = 10;
@@ -158,6 +162,14 @@ impl RetentionTask {
         let brokers = self.partitions.metadata_group.voters().len().max(1) as u64;
         let free = i64::try_from(warn_bytes.saturating_sub(taken) / brokers).unwrap_or(i64::MAX);
         self.partitions.shared_quota_bytes.store(free, Ordering::Relaxed);
+        let unstable = |partition: &Partition| partition.transactions().unstable_bytes();
+        let (unstable_count, unstable_bytes) = (shares.iter().flat_map(|share| &share.deletable))
+            .map(|partition| unstable(partition))
+            .fold((0, 0), |(count, sum), bytes| (count + u64::from(bytes > 0), sum + bytes));
+        let has_too_many_unstable = |partition: &Partition| {
+            unstable_bytes > bytes_max / 100 * UNSTABLE_PERCENT
+                && unstable(partition) >= unstable_bytes / unstable_count
+        };
         for share in &shares {
             let (quota, partitions) =
                 (guaranteed(share).min(obtainable / count), share.unlimited.len() as u64);
@@ -165,7 +177,9 @@ impl RetentionTask {
                 partition.set_quota(quota / partitions);
                 partition.set_tombstone_quota(tombstone_bytes / count / partitions);
             }
-            share.deletable.iter().for_each(|partition| partition.set_quota(u64::MAX));
+            for partition in &share.deletable {
+                partition.set_quota(if has_too_many_unstable(partition) { 0 } else { u64::MAX });
+            }
         }
     }
 

@@ -60,7 +60,7 @@ pub struct RetentionTask {
 struct PartitionSchedule {
     /// The records before this offset have been older than the retention period since this time.
     overdue: Option<(Offset, Instant)>,
-    /// The high watermark in the previous round. Compaction stops there, because a follower that lacks a purged entry
+    /// The last stable offset in the previous round. Compaction stops there, because a follower that lacks a purged entry
     /// needs the whole base.
     previous_end: Offset,
     compacted_at: Option<Instant>,
@@ -87,7 +87,7 @@ impl RetentionTask {
             (plans, schedules) = planned.await.unwrap_or_default();
             for (id, plan) in plans {
                 if let Some(partition) =
-                    self.partitions.replica(id).filter(|_| !stop.is_cancelled())
+                    self.partitions.replica(id).filter(|it| !stop.is_cancelled() && !it.is_pinned())
                 {
                     self.clean(&partition, plan).await;
                 }
@@ -204,6 +204,10 @@ impl PartitionSchedule {
             });
         }
         self.previous_end = partition.end();
+        // With an object store, the upload removes the aborted records.
+        if partition.transactions().has_many_aborted() && policy.local_bytes.is_none() {
+            plan.purge = plan.purge.max(cleaner::last_stable_entry(partition));
+        }
         plan.purge = plan.purge.max(partition.group().take_snapshot_request());
         plan.removes_unused = std::mem::replace(&mut self.base_bounds, base.bounds) != base.bounds
             && partition.base_dir().has_unused(&base.files);

@@ -4,7 +4,6 @@
 //! Invariant: a record that is not required now is never required later. So any replica may drop it at any time.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_common::record::Record;
@@ -12,6 +11,7 @@ use aklight_common::{Offset, PartitionId, Pattern};
 use serde_json::Value;
 
 use crate::error::StoreError;
+use crate::partition::offset_ranges::OffsetRanges;
 use crate::partition::query::query_all;
 use crate::partition::{Partition, PartitionProxy, Partitions};
 use crate::read::queries::{ReleaseRetainedQuery, RetainedQuery};
@@ -21,51 +21,26 @@ use crate::streams::{STATE_STREAM, STATE_TOPICS};
 /// The maximum number of retained records that one command releases.
 const RELEASED_MAX: usize = 1000;
 
-/// The offsets of the required records of a partition, as ordered and disjoint ranges.
-pub(super) struct RequiredRecords(Vec<Range<u64>>);
-
-impl RequiredRecords {
-    /// Returns the required records before the offset `below`. May read from the disk.
-    pub(super) fn collect(
-        partitions: &Partitions,
-        partition: &Partition,
-        below: Offset,
-    ) -> Result<Self, StoreError> {
-        let now_us = partition.now_us();
-        let mut offsets = state_records(partitions, partition, below)?;
-        for (_, entry) in partition.retained().before(below) {
-            if entry.is_live(now_us) && entry.current >= partition.deleted_before().0 {
-                offsets.push(entry.current);
-            }
+/// Returns the offsets of the required records before the offset `below`. May read from the disk.
+pub(super) fn required_records(
+    partitions: &Partitions,
+    partition: &Partition,
+    below: Offset,
+) -> Result<OffsetRanges, StoreError> {
+    let now_us = partition.now_us();
+    let mut offsets = state_records(partitions, partition, below)?;
+    for (_, entry) in partition.retained().before(below) {
+        if entry.is_live(now_us) && entry.current >= partition.deleted_before().0 {
+            offsets.push(entry.current);
         }
-        let mut ranges: Vec<_> = offsets.into_iter().map(|offset| offset..offset + 1).collect();
-        for queue in partition.queues.table().iter() {
-            ranges.extend(queue.offsets_before(below.0));
-        }
-        ranges.sort_unstable_by_key(|range| range.start);
-        ranges.dedup_by(|next, previous| {
-            let is_adjacent = next.start <= previous.end;
-            if is_adjacent {
-                previous.end = previous.end.max(next.end);
-            }
-            is_adjacent
-        });
-        Ok(Self(ranges))
     }
-
-    fn ranges_from(&self, offset: u64) -> &[Range<u64>] {
-        &self.0[self.0.partition_point(|range| range.end <= offset)..]
+    let mut ranges: Vec<_> = offsets.into_iter().map(|offset| offset..offset + 1).collect();
+    for queue in partition.queues.table().iter() {
+        ranges.extend(queue.offsets_before(below.0));
     }
-
-    /// Returns the first required offset at or after `offset`.
-    pub(super) fn next(&self, offset: Offset) -> Option<Offset> {
-        self.ranges_from(offset.0).first().map(|range| offset.max(Offset(range.start)))
-    }
-
-    pub(super) fn count(&self, Range { start, end }: Range<u64>) -> u64 {
-        let ranges = self.ranges_from(start).iter().take_while(|range| range.start < end);
-        ranges.map(|range| range.end.min(end) - range.start.max(start)).sum()
-    }
+    let mut required = OffsetRanges::default();
+    required.extend(ranges);
+    Ok(required)
 }
 
 /// Returns the offset of the newest record of each state topic, if it lies in this partition before `below`. The stream

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +22,8 @@ use aklight_tsdb::{BlockMeta, DAY_MS};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::cleaner::{self, CleanupPlan, end_of};
-use super::required::RequiredRecords;
+use super::cleaner::{self, CleanupPlan, end_of, last_stable_entry};
+use super::required::required_records;
 use crate::base::{BaseFile, BaseFileWriter, ObjectMeta, RemoteDir, RemoteStorage};
 use crate::events::EventLog;
 use crate::metadata::{FORMAT_PLACEMENT, MetadataStore};
@@ -146,8 +147,9 @@ impl TieringTask {
             else {
                 continue;
             };
+            let moves_all = is_pressed || partition.transactions().has_many_aborted();
             let local_bytes =
-                stream.policy(&defaults).local_bytes.map(|it| if is_pressed { 0 } else { it });
+                stream.policy(&defaults).local_bytes.map(|it| if moves_all { 0 } else { it });
             let step = async {
                 let mut has_moved = self.purge_uploaded(partition).await?;
                 if let Role::Leader(term) = partition.group().role() {
@@ -208,7 +210,7 @@ impl TieringTask {
         {
             let (partitions, checked) = (self.partitions.clone(), partition.clone());
             let required = spawn_blocking_io(move || {
-                RequiredRecords::collect(&partitions, &checked, start).map_err(io::Error::other)
+                required_records(&partitions, &checked, start).map_err(io::Error::other)
             })
             .await?;
             let expired =
@@ -324,7 +326,7 @@ async fn upload_records(
     state: &mut TieringState,
 ) -> io::Result<bool> {
     let limit = Retention { bytes: Some(local_bytes), age_us: None };
-    let Some(upto) = partition.log.expired(&limit).min(partition.group().applied()) else {
+    let Some(upto) = partition.log.expired(&limit).min(last_stable_entry(partition)) else {
         return Ok(false);
     };
     let moved = partition.topics.subtracted_upto().map_or(RaftIndex(0), RaftIndex::next);
@@ -334,20 +336,19 @@ async fn upload_records(
         return Ok(false);
     }
     let uploading = partition.clone();
-    let Some((writer, last)) = spawn_blocking_io(move || read_records(&uploading, first, upto))
-        .await
-        .unwrap_or_else(|error| {
-            tracing::debug!(%partition.id, %error, "the log cannot be read for an upload");
-            None
-        })
+    let Some(PendingObject { writer, offsets, last }) =
+        spawn_blocking_io(move || read_records(&uploading, first, upto)).await.unwrap_or_else(
+            |error| {
+                tracing::debug!(%partition.id, %error, "the log cannot be read for an upload");
+                None
+            },
+        )
     else {
         return Ok(false);
     };
     let (was_clean_in, dir) = (state.clean_in.take(), partition.base_dir().remote.clone());
     state.has_uploaded = true;
-    let Some(file) = spawn_blocking_io(move || writer.upload(&dir, term.0)).await? else {
-        return Ok(false);
-    };
+    let file = spawn_blocking_io(move || writer.upload(&dir, offsets, term.0)).await?;
     let segment = RemoteSegment { file, first_index: first.0, last_index: last.0 };
     let is_committed = commit(partition, RemoteLogChange::Add(segment), term).await;
     state.clean_in =
@@ -355,16 +356,24 @@ async fn upload_records(
     Ok(is_committed)
 }
 
-/// Encodes the records of the entries from `first` up to `upto`, or fewer if the object is full. Returns the object and its
-/// last entry, or `None` if the entries have no record.
+/// An object that is not uploaded yet, with the offsets and the last entry that it replaces.
+struct PendingObject {
+    writer: BaseFileWriter<Vec<u8>>,
+    offsets: Range<u64>,
+    last: RaftIndex,
+}
+
+/// Encodes the committed records of the stable entries from `first` up to `upto`, or fewer if the object is full. Returns
+/// `None` if the entries have no record.
 fn read_records(
     partition: &Partition,
     first: RaftIndex,
     upto: RaftIndex,
-) -> io::Result<Option<(BaseFileWriter<Vec<u8>>, RaftIndex)>> {
+) -> io::Result<Option<PendingObject>> {
     let range = partition.log.offset_of(first).zip(end_of(partition, upto));
     let Some((mut next, end)) = range.filter(|(start, end)| start < end) else { return Ok(None) };
-    let mut writer = BaseFileWriter::for_object();
+    let (mut writer, start) = (BaseFileWriter::for_object(), next.0);
+    let aborted = partition.transactions().aborted().unwrap_or_default();
     while next < end {
         let batches = match partition.log.read_offsets(next, end, READ_BYTES) {
             // No replica has these records.
@@ -378,14 +387,16 @@ fn read_records(
         };
         for record in batches.iter().flat_map(|batch| reader::records(batch, Offset(0))) {
             let (offset, record) = record.map_err(io::Error::other)?;
-            writer.push(offset, &record)?;
+            if !aborted.contains(offset) {
+                writer.push(offset, &record)?;
+            }
         }
         let last =
             batches.last().ok_or_else(|| io::Error::other("the entries are missing"))?.header;
         next = last.end_offset();
         if next < end && writer.bytes() >= OBJECT_BYTES {
-            return Ok(Some((writer, last.index)));
+            return Ok(Some(PendingObject { writer, offsets: start..next.0, last: last.index }));
         }
     }
-    Ok(Some((writer, upto)))
+    Ok(Some(PendingObject { writer, offsets: start..end.0, last: upto }))
 }

@@ -39,11 +39,9 @@ pub async fn run_sessions(
 ) {
     loop {
         let brokers = ctx.listeners.brokers();
-        if let Some((stream, _)) =
-            ctx.rng.pick(&brokers).and_then(|id| ctx.listeners.connect(*id, protocol))
+        if let Some(frames) =
+            ctx.rng.pick(&brokers).and_then(|id| FramedConnection::connect(ctx, *id, protocol))
         {
-            let number = ctx.recorder.next_connection_id();
-            let frames = FramedConnection { stream, unread: Vec::new(), number };
             match session(ctx, frames).await {
                 Ok(true) => break,
                 Err(SessionError::Violation(description)) => {
@@ -58,6 +56,12 @@ pub async fn run_sessions(
 }
 
 impl FramedConnection {
+    /// Returns `None` if the broker accepts no clients.
+    pub fn connect(ctx: &ClientContext, broker: u64, protocol: Protocol) -> Option<Self> {
+        let (stream, _) = ctx.listeners.connect(broker, protocol)?;
+        Some(Self { stream, unread: Vec::new(), number: ctx.recorder.next_connection_id() })
+    }
+
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), SessionError> {
         let written = timeout(RESPONSE_TIMEOUT, self.stream.write_all(bytes)).await;
         written.ok().and_then(Result::ok).ok_or(SessionError::Lost)

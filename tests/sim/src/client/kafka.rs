@@ -52,6 +52,51 @@ pub async fn run(partition: i32, mut ctx: ClientContext) {
     .await;
 }
 
+/// Returns a batch with a record for each payload.
+pub(super) fn encode_batch(
+    producer: BatchProducer,
+    is_transactional: bool,
+    key: &[u8],
+    payloads: &[Vec<u8>],
+) -> Vec<u8> {
+    let (mut batches, mut bytes) = (BatchEncoder::default(), Vec::new());
+    (batches.producer, batches.is_transactional) = (Some(producer), is_transactional);
+    for (offset, payload) in (0..).zip(payloads) {
+        let (topic, attributes) = (&b""[..], RecordAttributes::NONE);
+        batches.push(
+            &mut bytes,
+            offset,
+            &RawRecord { time_us: 0, topic, key, payload, sequence: None, attributes },
+            false,
+        );
+    }
+    batches.close(&mut bytes);
+    bytes
+}
+
+/// Returns the payloads in the batches of a Fetch response, and the offset after the last batch if there is one.
+pub(super) fn decode_batches(mut rest: &[u8]) -> Option<(Vec<Vec<u8>>, Option<i64>)> {
+    let (mut payloads, mut next) = (Vec::new(), None);
+    while !rest.is_empty() {
+        let mut r = Decoder::new(rest);
+        let (first, size, attributes) = (r.i64()?, r.i32()?, r.take(9).and(r.i16())?);
+        let (last, count) = (r.i32()?, r.take(30).and(r.i32())?);
+        let batch = rest.split_off(..12 + size as usize)?;
+        // An empty batch only moves the position, and so does a control batch.
+        if count > 0 && attributes & 1 << 5 == 0 {
+            ProducedBatch::parse(batch, 0)
+                .ok()?
+                .for_each(|record| {
+                    payloads.push(record.payload.to_vec());
+                    Ok(())
+                })
+                .ok()?;
+        }
+        next = Some(first + i64::from(last) + 1);
+    }
+    Some((payloads, next))
+}
+
 impl KafkaClient {
     /// Sends a request about the client's partition. `prefix` writes the fields before the topic, and `suffix` those
     /// after the partition's number.
@@ -76,7 +121,7 @@ impl KafkaClient {
         read: impl FnOnce(&mut Decoder<'_>) -> Option<T>,
     ) -> Result<T, SessionError> {
         let frame = frames.next(frame_length).await?;
-        let mut r = Decoder { rest: &frame, version: 0 };
+        let mut r = Decoder::new(&frame);
         let before = r.take(8 + prefix_bytes + 4).and_then(|_| r.string()).and_then(|_| r.take(8));
         before
             .and_then(|_| read(&mut r))
@@ -100,18 +145,14 @@ impl KafkaClient {
             self.sequence += count;
         }
         for (sequence, records) in &self.unacknowledged {
-            let mut batches = BatchEncoder::default();
-            batches.producer = Some(BatchProducer { id: 7, epoch: 0, sequence: *sequence });
-            let mut bytes = Vec::new();
-            for (offset, record) in (0..).zip(records) {
-                let text = record.0.to_string();
-                let (topic, payload, attributes) =
-                    (&b""[..], text.as_bytes(), RecordAttributes::NONE);
-                let record =
-                    RawRecord { time_us: 0, topic, key: b"", payload, sequence: None, attributes };
-                batches.push(&mut bytes, offset, &record, false);
-            }
-            batches.close(&mut bytes);
+            let payloads: Vec<_> =
+                records.iter().map(|record| record.0.to_string().into_bytes()).collect();
+            let bytes = encode_batch(
+                BatchProducer { id: 7, epoch: 0, sequence: *sequence },
+                false,
+                b"",
+                &payloads,
+            );
             self.send_request(
                 frames,
                 (ApiKey::Produce, 3),
@@ -153,24 +194,11 @@ impl KafkaClient {
         })
         .await?;
         ensure(error_code != 1, || format!("Kafka: the offset {} is out of range", self.position))?;
-        let (mut rest, mut read) = (&bytes[..], Vec::new());
-        while !rest.is_empty() {
-            let mut r = Decoder { rest, version: 0 };
-            let mut read_header = || Some((r.i64()?, r.i32()?, r.take(11).and_then(|_| r.i32())?));
-            let (first, size, last) = read_header()
-                .ok_or_else(|| SessionError::Violation("Kafka: a batch is truncated".to_owned()))?;
-            let batch =
-                ProducedBatch::parse(rest.split_off(..12 + size as usize).unwrap_or_default(), 0)
-                    .and_then(|batch| {
-                        batch.for_each(|entry| {
-                            read.push(RecordId(parse_number(entry.payload, "", u64::MAX)));
-                            Ok(())
-                        })
-                    });
-            batch.map_err(|error| SessionError::Violation(format!("Kafka: {error}")))?;
-            self.position = first + i64::from(last) + 1;
-        }
-        for record in read.into_iter().filter(|record| self.produced.contains(record)) {
+        let invalid = || SessionError::Violation("Kafka: a batch is not valid".to_owned());
+        let (payloads, next) = decode_batches(&bytes).ok_or_else(invalid)?;
+        self.position = next.unwrap_or(self.position);
+        let read = payloads.iter().map(|payload| RecordId(parse_number(payload, "", u64::MAX)));
+        for record in read.filter(|record| self.produced.contains(record)) {
             let next = self.unread.pop_front();
             ensure(next == Some(record), || {
                 format!("Kafka: {record} is read instead of {next:?}")

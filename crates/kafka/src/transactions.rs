@@ -1,0 +1,279 @@
+//! The requests of transactional producers: InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn.
+//! The store holds their state. The coordinator of groups coordinates transactions too.
+//!
+//! EndTxn and TxnOffsetCommit do not say which of a producer's transactions they mean. A client that gets no response repeats
+//! the request on a new connection, and goes on. If the first request arrived after that, it would commit a part of the next
+//! transaction, or set its offsets back (KAFKA-17754). [`ConnectionOrder`] prevents that.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use aklight_common::PartitionId;
+use aklight_store::{
+    ProducerEpoch, TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle,
+};
+use parking_lot::Mutex;
+
+use super::codec::api::ApiKey;
+use super::codec::request::{
+    MemberIdentity, OffsetCommitPartition, TopicList, TransactionIdentity,
+};
+use super::codec::wire::Encoder;
+use super::error::{
+    CONCURRENT_TRANSACTIONS, COORDINATOR_NOT_AVAILABLE, ErrorCode, INVALID_PRODUCER_EPOCH,
+    INVALID_TRANSACTION_TIMEOUT, KafkaError, NONE, NOT_COORDINATOR, NOT_LEADER_OR_FOLLOWER,
+    OPERATION_NOT_ATTEMPTED, PRODUCER_FENCED, UNKNOWN_TOPIC_OR_PARTITION,
+};
+use super::groups::OFFSETS;
+use super::server::KafkaClient;
+use super::topic_names::to_pattern;
+use super::{offsets, topics};
+
+/// The maximum number of entries in [`ConnectionOrder`]: two for each transactional id that the metadata has space for.
+const ORDERED_REQUESTS_MAX: usize = 16 << 10;
+
+/// When a connection was accepted.
+#[derive(Clone, Copy)]
+pub(super) struct ConnectionPosition {
+    metadata_term: u64,
+    serial: u64,
+}
+
+/// Finds the requests that arrive on a connection which their client may have abandoned.
+#[derive(Default)]
+pub(super) struct ConnectionOrder {
+    next_serial: AtomicU64,
+    /// The serial number of the newest connection on which a producer has sent a type of request.
+    newest: Mutex<HashMap<(ProducerEpoch, i16), u64>>,
+}
+
+impl ConnectionOrder {
+    /// Returns the position of a connection that is accepted now.
+    pub(super) fn next(&self, metadata_term: u64) -> ConnectionPosition {
+        ConnectionPosition {
+            metadata_term,
+            serial: self.next_serial.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+}
+
+impl KafkaClient {
+    /// Whether the producer may have repeated a request of this type on a newer connection: to this broker, or to another
+    /// one that has been the coordinator since this connection was accepted.
+    fn is_superseded(&self, producer: ProducerEpoch, key: ApiKey) -> bool {
+        let (ConnectionPosition { metadata_term, serial }, key) =
+            (self.position, (producer, key as i16));
+        let mut connections = self.server.connection_order.newest.lock();
+        if connections.len() >= ORDERED_REQUESTS_MAX && !connections.contains_key(&key) {
+            connections.clear();
+        }
+        let newest = connections.entry(key).or_insert(serial);
+        *newest = serial.max(*newest);
+        *newest > serial || self.server.shared.store.metadata_term() > metadata_term
+    }
+
+    /// Calls `request` with the handle of a transactional id, which stops as soon as this broker is not the coordinator,
+    /// or `is_superseded` returns true.
+    async fn coordinate<T>(
+        &self,
+        id: &str,
+        is_superseded: impl Fn() -> bool + Sync,
+        request: impl AsyncFnOnce(TransactionHandle<'_>) -> Result<T, TransactionError>,
+    ) -> Result<T, ErrorCode> {
+        let guard = || self.check_coordinator().is_ok() && !is_superseded();
+        let result = match self.handle.transaction(id, &guard).await {
+            // A former coordinator can still write, through its successor, which would not know of this connection.
+            Ok(transaction) => match request(transaction).await {
+                Ok(_) if self.check_coordinator().is_err() => Err(TransactionError::NotCoordinator),
+                result => result,
+            },
+            Err(error) => Err(error.into()),
+        };
+        result.map_err(|error| {
+            // The responses have no field for the reason.
+            tracing::debug!(%error, id, "a request of a transactional producer is refused");
+            KafkaError::from(error).code
+        })
+    }
+
+    /// Ends the connection if a request was refused only because it may be superseded. A client that still uses the
+    /// connection then repeats the request on a new one.
+    fn close_if_superseded(
+        &self,
+        result: Result<(), ErrorCode>,
+    ) -> io::Result<Result<(), ErrorCode>> {
+        if result == Err(NOT_COORDINATOR) && self.check_coordinator().is_ok() {
+            let text = "a producer must repeat its request on a new connection";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, text));
+        }
+        Ok(result)
+    }
+}
+
+/// Returns the code of a result. From the version `fenced_since` on, a fenced producer has a code of its own (KIP-588).
+fn code<T>(result: Result<T, ErrorCode>, fenced_since: i16, out: &Encoder) -> ErrorCode {
+    match result {
+        Ok(_) => NONE,
+        Err(INVALID_PRODUCER_EPOCH) if out.version >= fenced_since => PRODUCER_FENCED,
+        Err(code) => code,
+    }
+}
+
+/// Handles InitProducerId. A producer without a transactional id gets a random id, which no broker has to remember.
+pub(super) async fn init_producer_id(
+    client: &KafkaClient,
+    transactional_id: Option<&str>,
+    timeout_ms: i32,
+    current: Option<ProducerEpoch>,
+    out: &mut Encoder,
+) {
+    let timeout_ms =
+        u32::try_from(timeout_ms).ok().filter(|it| (1..=TRANSACTION_TIMEOUT_MS_MAX).contains(it));
+    let result = match (transactional_id, timeout_ms) {
+        (None, _) => Ok(ProducerEpoch { id: rand::random::<i64>() & i64::MAX, epoch: 0 }),
+        (Some(_), None) => Err(INVALID_TRANSACTION_TIMEOUT),
+        (Some(id), Some(timeout_ms)) => {
+            client
+                .coordinate(id, || false, async |it| it.init_producer(current, timeout_ms).await)
+                .await
+        }
+    };
+    let (code, ProducerEpoch { id, epoch }) =
+        (code(result, 4, out), result.unwrap_or(ProducerEpoch { id: -1, epoch: -1 }));
+    out.throttle(0).i16(code).i64(id).i16(epoch).tagged_fields();
+}
+
+/// Handles AddPartitionsToTxn. It adds all partitions, or none.
+pub(super) async fn add_partitions(
+    client: &KafkaClient,
+    TransactionIdentity { id, producer }: TransactionIdentity<'_>,
+    topics: TopicList<'_, i32>,
+    out: &mut Encoder,
+) {
+    let look_up = || -> Vec<_> {
+        topics
+            .clone()
+            .flat_map(|(name, indexes)| writable_partitions(client, name, indexes))
+            .collect()
+    };
+    let mut found = look_up();
+    if found.contains(&Err(UNKNOWN_TOPIC_OR_PARTITION)) && topics::refresh(client).await.is_ok() {
+        found = look_up();
+    }
+    let added = match found.iter().copied().collect::<Result<Vec<_>, _>>() {
+        Ok(ids) => {
+            client
+                .coordinate(id, || false, async |it| it.add_partitions(producer, &ids).await)
+                .await
+        }
+        Err(_) => Err(OPERATION_NOT_ATTEMPTED),
+    };
+    let mut found = found.into_iter();
+    out.throttle(0).count(topics.len());
+    for (name, indexes) in topics {
+        out.string(name).count(indexes.len());
+        for (index, found) in indexes.zip(&mut found) {
+            let code = code(found.and(added), 2, out);
+            out.i32(index).i16(code).tagged_fields();
+        }
+        out.tagged_fields();
+    }
+    out.tagged_fields();
+}
+
+/// Looks up partitions of a topic that a transaction is to write.
+fn writable_partitions(
+    client: &KafkaClient,
+    name: &str,
+    indexes: impl Iterator<Item = i32>,
+) -> impl Iterator<Item = Result<PartitionId, ErrorCode>> {
+    let layout = to_pattern(name).and_then(|topic| {
+        client.handle.authorize_write(topic.as_str())?;
+        let layout = topics::layout(client, &topic)?;
+        // The first partition of a pattern belongs to the stream `default`, which is refused.
+        client.handle.authorize_transactional_write(topics::partition_at(&layout, 0)?)?;
+        Ok(layout)
+    });
+    let layout = layout.map_err(|error| {
+        if error.code == NOT_LEADER_OR_FOLLOWER { COORDINATOR_NOT_AVAILABLE } else { error.code }
+    });
+    indexes.map(move |index| {
+        topics::partition_at(layout.as_ref().map_err(|code| *code)?, index)
+            .map_err(|error| error.code)
+    })
+}
+
+/// Handles AddOffsetsToTxn.
+pub(super) async fn add_group(
+    client: &KafkaClient,
+    TransactionIdentity { id, producer }: TransactionIdentity<'_>,
+    group: &str,
+    out: &mut Encoder,
+) {
+    let added = match client.state_handle(OFFSETS, group) {
+        Ok(_) => {
+            client.coordinate(id, || false, async |it| it.add_group(producer, group).await).await
+        }
+        Err(code) => Err(code),
+    };
+    let code = code(added, 2, out);
+    out.throttle(0).i16(code).tagged_fields();
+}
+
+/// Handles TxnOffsetCommit.
+///
+/// # Errors
+/// When the connection must be closed.
+pub(super) async fn commit_offsets(
+    client: &KafkaClient,
+    TransactionIdentity { id, producer }: TransactionIdentity<'_>,
+    member: MemberIdentity<'_>,
+    topics: TopicList<'_, OffsetCommitPartition<'_>>,
+    out: &mut Encoder,
+) -> io::Result<()> {
+    let (new, codes) = offsets::resolve_commit(client, topics.clone()).await;
+    let check_member =
+        || client.with_group(member.group, |group, _| group.check_transactional_commit(member));
+    let is_superseded = || client.is_superseded(producer, ApiKey::TxnOffsetCommit);
+    let added = async {
+        client.state_handle(OFFSETS, member.group)?;
+        check_member()?;
+        client
+            .coordinate(id, is_superseded, async |it| {
+                it.add_offsets(producer, member.group, &new).await
+            })
+            .await?;
+        // If the partitions have got a new owner in the meantime, it may have fetched their offsets without seeing these.
+        check_member()
+    };
+    let failure = client.close_if_superseded(added.await)?.err();
+    // Not every client repeats this request after the first code.
+    let failure = failure
+        .map(|code| if code == CONCURRENT_TRANSACTIONS { COORDINATOR_NOT_AVAILABLE } else { code });
+    offsets::put_commit_codes(topics, codes, failure, out.throttle(0));
+    Ok(())
+}
+
+/// Handles EndTxn.
+///
+/// # Errors
+/// When the connection must be closed.
+pub(super) async fn end(
+    client: &KafkaClient,
+    TransactionIdentity { id, producer }: TransactionIdentity<'_>,
+    commits: bool,
+    out: &mut Encoder,
+) -> io::Result<()> {
+    let is_superseded = || client.is_superseded(producer, ApiKey::EndTxn);
+    let ending = client.coordinate(id, is_superseded, async |transaction| {
+        let offsets_guard = match transaction.offsets_key().filter(|_| commits) {
+            Some(key) => Some(client.server.shared.lock_state(&key).await),
+            None => None,
+        };
+        transaction.end(producer, commits, offsets_guard).await
+    });
+    let code = code(client.close_if_superseded(ending.await)?, 2, out);
+    out.throttle(0).i16(code).tagged_fields();
+    Ok(())
+}

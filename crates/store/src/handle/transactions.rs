@@ -1,0 +1,604 @@
+//! The requests of Kafka's transactional producers, and of administrators who list and abort transactions.
+//!
+//! A transactional id belongs to the account that uses it, so two accounts can neither fence nor see each other. Each request
+//! computes the producer's next state from this broker's metadata, and proposes it as a compare-and-swap
+//! (`metadata/transactions.rs`). A request that changes nothing is confirmed by a read barrier instead.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use aklight_auth::{Acl, Permission, SharedResource};
+use aklight_common::{PartitionId, Pattern};
+use aklight_protocol::api::{TransactionStatus, TransactionView};
+
+use super::StoreHandle;
+use crate::client_formats::{KAFKA_OFFSETS, parse, with_value};
+use crate::control;
+use crate::error::StoreError;
+use crate::metadata::transactions::{
+    GroupOffsets, ProducerEpoch, TransactionChange, TransactionMetadata, TransactionState,
+    TransactionalProducer, UNASSIGNED, producer_key, split_key,
+};
+use crate::metadata::{ClientState, ClientStateChange, FORMAT_TRANSACTIONS};
+use crate::partition::series::is_sample_topic;
+
+/// The longest timeout of a transaction, in milliseconds. Kafka's `transaction.max.timeout.ms` has the same default.
+pub const TRANSACTION_TIMEOUT_MS_MAX: u32 = 15 * 60 * 1000;
+
+/// The maximum length of a transactional id, in bytes.
+const ID_BYTES_MAX: usize = 512;
+
+/// The maximum size of one producer with its transaction, in bytes. Each change writes all of it.
+const PRODUCER_BYTES_MAX: u64 = 1 << 20;
+
+/// An account that has used its quota loses the transactional ids that have been idle for this many milliseconds. Some
+/// applications use a new id at each start.
+const EVICTION_IDLE_MS: u64 = 3600 * 1000;
+
+/// How often a request is computed again because another one has changed the producer or the offsets of a group.
+const ATTEMPTS_MAX: usize = 8;
+
+/// Why a request about a transaction did not succeed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TransactionError {
+    /// The transactional id has expired, or has another producer id.
+    #[error("the transactional id does not have this producer id: initialize the producer again")]
+    UnknownProducer,
+    /// The producer has a newer epoch.
+    #[error(
+        "a newer producer has this transactional id, or the transaction has timed out or was aborted by an administrator"
+    )]
+    Fenced,
+    /// The request does not fit the state of the transaction.
+    #[error("{0}")]
+    InvalidState(&'static str),
+    /// The same request may succeed later.
+    #[error("the previous transaction of this id is not complete yet: try again")]
+    Concurrent,
+    /// The guard of the [`TransactionHandle`] has refused the request.
+    #[error("this broker no longer coordinates the transaction")]
+    NotCoordinator,
+    /// A permission is missing, a limit is reached, or the metadata is not available.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// The handle of one transactional id, which need not exist.
+pub struct TransactionHandle<'a> {
+    handle: &'a StoreHandle,
+    key: String,
+    guard: &'a (dyn Fn() -> bool + Sync),
+}
+
+/// The next state of a producer, with the offsets that it commits, or `None` if it needs no change.
+type ProducerUpdate = Option<(TransactionalProducer, Vec<ClientStateChange>)>;
+
+const NOT_OPEN: TransactionError =
+    TransactionError::InvalidState("the producer has no open transaction");
+
+/// Returns the state of a transactional id, if `producer` is its current instance.
+fn check_epoch(
+    stored: Option<&TransactionalProducer>,
+    producer: ProducerEpoch,
+) -> Result<&TransactionalProducer, TransactionError> {
+    match stored.filter(|it| it.current.id == producer.id) {
+        None => Err(TransactionError::UnknownProducer),
+        Some(stored) if stored.current.epoch != producer.epoch || producer.epoch == i16::MAX => {
+            Err(TransactionError::Fenced)
+        }
+        Some(stored) => Ok(stored),
+    }
+}
+
+impl StoreHandle {
+    /// Returns the handle of one of the principal's transactional ids. `guard` is called after each read of the id's state.
+    /// If it returns false, the request ends without a further change.
+    ///
+    /// # Errors
+    /// When the principal may write no topic, the id is not valid, or a broker runs a release without transactions.
+    pub async fn transaction<'a>(
+        &'a self,
+        id: &str,
+        guard: &'a (dyn Fn() -> bool + Sync),
+    ) -> Result<TransactionHandle<'a>, StoreError> {
+        self.principal
+            .authorize("use transactions", "write TOPIC", |acl| acl.has_any(Permission::Write))?;
+        if !(1..=ID_BYTES_MAX).contains(&id.len()) {
+            return Err(StoreError::Invalid(format!(
+                "a transactional id must have 1 to {ID_BYTES_MAX} bytes"
+            )));
+        }
+        control::raise_format_version(&self.store, FORMAT_TRANSACTIONS).await?;
+        Ok(TransactionHandle { handle: self, key: self.own_producer_key(id), guard })
+    }
+
+    /// Whether the principal's account has a transactional id.
+    #[must_use]
+    pub fn has_transactional_ids(&self) -> bool {
+        let account = self.principal.account_name().unwrap_or_default();
+        self.store.metadata.state().transactions(|table| table.usage(account).own > 0)
+    }
+
+    fn own_producer_key(&self, id: &str) -> String {
+        producer_key(self.principal.account_name().unwrap_or_default(), id)
+    }
+
+    fn transactional_producer(&self, key: &str) -> Option<Arc<TransactionalProducer>> {
+        self.store.metadata.state().transactions(|table| table.get(key).cloned())
+    }
+
+    /// Checks that the principal may write a partition in a transaction. Its readers wait for every open transaction, so it
+    /// must have no other topic, and nothing that metrics or alerts depend on.
+    ///
+    /// # Errors
+    /// `Refused` if the partition allows no transactions, `NoPartition`, or `Denied`.
+    pub fn authorize_transactional_write(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let streams = self.store.partitions.streams();
+        let stream = streams.for_partition(partition);
+        let stream = stream
+            .ok_or_else(|| StoreError::NoPartition(format!("there is no partition {partition}")))?;
+        let Some(topic) = stream.single_topic() else {
+            return Err(StoreError::Refused(format!(
+                "a transaction cannot write to the stream {}, which several topics share: create a topic of its own",
+                stream.name
+            )));
+        };
+        self.authorize_write(topic)?;
+        if is_sample_topic(topic.as_bytes()) {
+            let text = format!(
+                "a transaction cannot write to {topic}, because it would delay metrics or alerts"
+            );
+            return Err(StoreError::Refused(text));
+        }
+        Ok(())
+    }
+
+    /// Returns the branch that the records of a producer's open transaction get in a partition, by this broker's metadata.
+    /// If that lags, the result is an error or a branch that the partition refuses.
+    ///
+    /// # Errors
+    /// When the producer is not the current one of the id, or its open transaction does not have the partition.
+    pub fn transaction_branch(
+        &self,
+        id: &str,
+        producer: ProducerEpoch,
+        partition: PartitionId,
+    ) -> Result<u64, TransactionError> {
+        let stored = self.transactional_producer(&self.own_producer_key(id));
+        let TransactionMetadata { state, branches, .. } =
+            &check_epoch(stored.as_deref(), producer)?.transaction;
+        let missing =
+            TransactionError::InvalidState("the partition was not added to the transaction");
+        match state {
+            TransactionState::Ongoing => branches.get(&partition.0).copied().ok_or(missing),
+            _ => Err(NOT_OPEN),
+        }
+    }
+
+    /// Whether a transaction that is not complete has the partition.
+    pub(super) fn has_open_transaction(&self, partition: PartitionId) -> bool {
+        self.store.metadata.state().transactions(|table| {
+            table.unfinished().any(|(_, it)| {
+                it.transaction.branches.contains_key(&partition.0)
+                    && !control::is_marked(&self.store, &it.transaction)
+            })
+        })
+    }
+
+    /// Whether an open transaction has offsets of a group. Its commit would undo a reset or a deletion of the group.
+    #[must_use]
+    pub fn has_pending_offsets(&self, group: &str) -> bool {
+        self.store.metadata.state().transactions(|table| {
+            table.unfinished().any(|(_, it)| {
+                it.transaction.state == TransactionState::Ongoing
+                    && it.transaction.offsets.contains_key(group)
+            })
+        })
+    }
+
+    /// Returns the topics and partitions in which a transaction may still change the offset of a group, or has changed it
+    /// while its own records are not readable yet.
+    #[must_use]
+    pub fn unstable_offsets(&self, group: &str) -> BTreeSet<(String, PartitionId)> {
+        self.store.metadata.state().transactions(|table| {
+            let transactions = table.unfinished().map(|(_, producer)| &producer.transaction);
+            let topics = transactions
+                .filter(|it| !control::is_marked(&self.store, it))
+                .filter_map(|it| it.offsets.get(group));
+            topics
+                .flatten()
+                .flat_map(|(topic, offsets)| {
+                    offsets.keys().map(|id| (topic.clone(), PartitionId(*id)))
+                })
+                .collect()
+        })
+    }
+
+    /// Returns the transactions that are not complete, ordered by account and id. The principal sees those of its account,
+    /// or all if it may read all topics.
+    ///
+    /// # Errors
+    /// When the principal's credential was revoked.
+    pub fn transactions(&self) -> Result<Vec<TransactionView>, StoreError> {
+        let (acl, streams) = (self.principal.acl()?, self.store.partitions.streams());
+        let sees_all =
+            [Permission::Read, Permission::Admin].iter().any(|it| acl.has(*it, &Pattern::all()));
+        let view = |(key, producer): (&String, &Arc<TransactionalProducer>)| {
+            let ((account, id), transaction) = (split_key(key), &producer.transaction);
+            if !sees_all && self.principal.account_name() != Some(account)
+                || control::is_marked(&self.store, transaction)
+            {
+                return None;
+            }
+            let topic = |id: &u32| {
+                Some(streams.for_partition(PartitionId(*id))?.single_topic()?.to_owned())
+            };
+            Some(TransactionView {
+                id: id.to_owned(),
+                account: account.to_owned(),
+                status: match transaction.state {
+                    TransactionState::PrepareCommit => TransactionStatus::Committing,
+                    TransactionState::PrepareAbort => TransactionStatus::Aborting,
+                    _ => TransactionStatus::Open,
+                },
+                age_ms: (self.now_us() / 1000).saturating_sub(transaction.started_ms),
+                timeout_ms: producer.timeout_ms.into(),
+                topics: transaction
+                    .branches
+                    .keys()
+                    .filter_map(topic)
+                    .collect::<BTreeSet<_>>()
+                    .into_iter()
+                    .collect(),
+                partitions: transaction.branches.keys().copied().collect(),
+                groups: transaction.offsets.keys().cloned().collect(),
+            })
+        };
+        Ok(self
+            .store
+            .metadata
+            .state()
+            .transactions(|table| table.unfinished().filter_map(view).collect()))
+    }
+
+    /// Aborts the open transaction of a transactional id, and fences its producer. `account` is needed only if several
+    /// accounts have an open transaction with the id. Returns false if there is no such transaction.
+    ///
+    /// # Errors
+    /// When the principal is not an administrator, several transactions match, or the transaction has been committed.
+    pub async fn abort_transaction(
+        &self,
+        id: &str,
+        account: Option<&str>,
+    ) -> Result<bool, StoreError> {
+        let is_admin = |acl: &Acl| acl.has(Permission::Admin, &Pattern::all());
+        self.principal.authorize("abort a transaction", "admin #", is_admin)?;
+        self.refresh_states().await?;
+        let mut found = self.transactions()?;
+        found.retain(|it| it.id == id && account.is_none_or(|account| it.account == account));
+        let key = match &found[..] {
+            [] => return Ok(false),
+            [found] => producer_key(&found.account, id),
+            _ => {
+                return Err(StoreError::Invalid(format!(
+                    "{} accounts have a transaction with this id: give the account",
+                    found.len()
+                )));
+            }
+        };
+        let transaction = TransactionHandle { handle: self, key, guard: &|| true };
+        let aborting =
+            transaction.update(|stored| match stored.map(|it| (it, it.transaction.state)) {
+                Some((stored, TransactionState::Ongoing)) => {
+                    Ok(Some((stored.fenced(Some(stored.current)), Vec::new())))
+                }
+                Some((_, TransactionState::PrepareAbort | TransactionState::CompleteAbort)) => {
+                    Ok(None)
+                }
+                _ => Err(StoreError::Refused(
+                    "the transaction has been committed, and cannot be aborted".to_owned(),
+                )
+                .into()),
+            });
+        let aborted = aborting.await.map_err(|error| match error {
+            TransactionError::Store(error) => error,
+            error => StoreError::Unavailable(error.to_string()),
+        })?;
+        self.audit(&format!("abort the transaction {}", transaction.key.escape_debug()));
+        transaction.publish(&aborted).await;
+        Ok(true)
+    }
+}
+
+impl TransactionHandle<'_> {
+    /// Fences the earlier instances of the producer, finishes their transaction, and returns the new instance. A producer
+    /// that has been running passes its `current` instance, and is refused if another one has replaced it.
+    ///
+    /// # Errors
+    /// `Fenced` in that case, and `Concurrent` if the partitions of the last transaction cannot be reached.
+    pub async fn init_producer(
+        &self,
+        current: Option<ProducerEpoch>,
+        timeout_ms: u32,
+    ) -> Result<ProducerEpoch, TransactionError> {
+        let next = |stored: Option<&TransactionalProducer>| {
+            let epoch = match stored {
+                None => i16::MAX,
+                Some(it) if current.is_none_or(|current| current == it.current) => {
+                    it.current.epoch.saturating_add(1)
+                }
+                Some(it) if current == it.previous => it.current.epoch,
+                Some(_) => return Err(TransactionError::Fenced),
+            };
+            let instance = match stored {
+                Some(it) if it.transaction.state == TransactionState::Ongoing => {
+                    return Ok(Some((it.fenced(current), Vec::new())));
+                }
+                Some(it) if epoch < i16::MAX => ProducerEpoch { epoch, ..it.current },
+                _ => ProducerEpoch { id: rand::random::<i64>() & i64::MAX, epoch: 0 },
+            };
+            let new = TransactionalProducer {
+                current: instance,
+                previous: current,
+                timeout_ms,
+                ..Default::default()
+            };
+            Ok(Some((new, Vec::new())))
+        };
+        // The first step may have to abort a transaction.
+        for _ in 0..2 {
+            let stored = self.update(next).await?;
+            if stored.transaction.state == TransactionState::Empty {
+                return Ok(stored.current);
+            }
+        }
+        Err(TransactionError::Concurrent)
+    }
+
+    /// Adds partitions to the open transaction, or begins one with them.
+    ///
+    /// # Errors
+    /// Those of [`StoreHandle::authorize_transactional_write`]. `Concurrent` while the last transaction is not complete.
+    pub async fn add_partitions(
+        &self,
+        producer: ProducerEpoch,
+        partitions: &[PartitionId],
+    ) -> Result<(), TransactionError> {
+        partitions.iter().try_for_each(|id| self.handle.authorize_transactional_write(*id))?;
+        self.extend(producer, |transaction| {
+            partitions
+                .iter()
+                .for_each(|id| _ = transaction.branches.entry(id.0).or_insert(UNASSIGNED));
+        })
+        .await
+    }
+
+    /// Adds a group to the open transaction, or begins one with it.
+    ///
+    /// # Errors
+    /// When the principal may not use the group. `Concurrent` while the last transaction is not complete.
+    pub async fn add_group(
+        &self,
+        producer: ProducerEpoch,
+        group: &str,
+    ) -> Result<(), TransactionError> {
+        self.handle.authorize_consumer(group)?;
+        self.extend(producer, |transaction| {
+            _ = transaction.offsets.entry(group.to_owned()).or_default()
+        })
+        .await
+    }
+
+    /// Adds offsets that the open transaction commits.
+    ///
+    /// # Errors
+    /// `InvalidState` unless the group was added to the transaction.
+    pub async fn add_offsets(
+        &self,
+        producer: ProducerEpoch,
+        group: &str,
+        offsets: &GroupOffsets,
+    ) -> Result<(), TransactionError> {
+        let adding = self.update(|stored| {
+            let stored = check_epoch(stored, producer)?;
+            let mut new = stored.clone();
+            let pending = new
+                .transaction
+                .offsets
+                .get_mut(group)
+                .filter(|_| stored.transaction.state == TransactionState::Ongoing);
+            merge(
+                pending.ok_or(TransactionError::InvalidState(
+                    "the group was not added to an open transaction",
+                ))?,
+                offsets,
+            );
+            Ok((new != *stored).then_some((new, Vec::new())))
+        });
+        adding.await.map(drop)
+    }
+
+    /// Returns the key of the saved state with the offsets of the transaction's first group, if it has a group.
+    #[must_use]
+    pub fn offsets_key(&self) -> Option<Arc<str>> {
+        let stored = self.handle.transactional_producer(&self.key)?;
+        let group = stored.transaction.offsets.keys().next()?;
+        Some(self.handle.consumer_state(KAFKA_OFFSETS, group).ok()?.key().clone())
+    }
+
+    /// Commits or aborts the open transaction. It may be repeated until the next one begins. `offsets_guard` is dropped
+    /// as soon as the offsets are stored.
+    ///
+    /// # Errors
+    /// `InvalidState` if the transaction has ended in the other way.
+    pub async fn end(
+        &self,
+        producer: ProducerEpoch,
+        commits: bool,
+        offsets_guard: impl Send,
+    ) -> Result<(), TransactionError> {
+        use TransactionState::{
+            CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
+        };
+        let deciding = self.update(|stored| {
+            let mut new = check_epoch(stored, producer)?.clone();
+            let offsets = match (new.transaction.state, commits) {
+                (Ongoing, true) => self.offset_changes(&new.transaction)?,
+                (Ongoing, false) => Vec::new(),
+                (PrepareCommit | CompleteCommit, true)
+                | (PrepareAbort | CompleteAbort | Empty, false) => return Ok(None),
+                _ => return Err(NOT_OPEN),
+            };
+            new.transaction.state = if commits { PrepareCommit } else { PrepareAbort };
+            Ok(Some((new, offsets)))
+        });
+        let decided = deciding.await?;
+        drop(offsets_guard);
+        self.publish(&decided).await;
+        Ok(())
+    }
+
+    /// Tries to write the markers of a decided transaction, so that its records can be read when the request has ended.
+    async fn publish(&self, decided: &TransactionalProducer) {
+        if let Err(error) = control::write_markers(&self.handle.store, &decided.transaction).await {
+            tracing::debug!(%error, "the markers of a transaction are written later");
+        }
+    }
+
+    /// Returns the changes that store the offsets of a transaction in their groups.
+    fn offset_changes(
+        &self,
+        transaction: &TransactionMetadata,
+    ) -> Result<Vec<ClientStateChange>, StoreError> {
+        let streams = self.handle.store.partitions.streams();
+        let change = |(group, offsets)| {
+            let saved = self.handle.consumer_state(KAFKA_OFFSETS, String::as_str(group))?;
+            let old = saved.get();
+            let mut merged: GroupOffsets =
+                old.as_deref().map(parse).transpose()?.unwrap_or_default();
+            merge(&mut merged, offsets);
+            // The offsets in deleted topics would otherwise stay for as long as the group commits.
+            merged.retain(|topic, offsets| {
+                Pattern::new(topic).is_ok_and(|it| it.as_literal().is_none())
+                    || offsets.keys().any(|id| !streams.is_deleted(PartitionId(*id)))
+            });
+            let new =
+                ClientState { keep_ms: self.handle.offsets_ttl_ms(), ..ClientState::default() };
+            saved.change(
+                old.as_deref(),
+                Some(saved.changed_by_principal(with_value(&new, &merged)?)),
+            )
+        };
+        transaction.offsets.iter().filter(|(_, offsets)| !offsets.is_empty()).map(change).collect()
+    }
+
+    /// Changes the open transaction. Begins one if there is none.
+    async fn extend(
+        &self,
+        producer: ProducerEpoch,
+        add: impl Fn(&mut TransactionMetadata),
+    ) -> Result<(), TransactionError> {
+        let extending = self.update(|stored| {
+            let stored = check_epoch(stored, producer)?;
+            // From here on, a repeat of the request for this epoch is too late.
+            let mut new = TransactionalProducer { previous: None, ..stored.clone() };
+            if new.transaction.state != TransactionState::Ongoing {
+                let (state, started_ms) = (TransactionState::Ongoing, self.handle.now_us() / 1000);
+                new.transaction = TransactionMetadata {
+                    state,
+                    number: UNASSIGNED,
+                    started_ms,
+                    ..TransactionMetadata::default()
+                };
+            }
+            add(&mut new.transaction);
+            Ok((new != *stored).then_some((new, Vec::new())))
+        });
+        extending.await.map(drop)
+    }
+
+    /// Replaces the producer by the result of `next`, and returns it.
+    async fn update(
+        &self,
+        next: impl Fn(Option<&TransactionalProducer>) -> Result<ProducerUpdate, TransactionError>,
+    ) -> Result<Arc<TransactionalProducer>, TransactionError> {
+        let (store, mut is_current) = (&self.handle.store, false);
+        for _ in 0..ATTEMPTS_MAX {
+            let stored = self.handle.transactional_producer(&self.key);
+            if !(self.guard)() {
+                return Err(TransactionError::NotCoordinator);
+            }
+            match next(stored.as_deref()) {
+                Ok(Some((new, offsets))) => {
+                    self.reserve(stored.as_deref(), &new).await?;
+                    if let Some(stored) = &stored {
+                        control::write_markers(store, &stored.transaction)
+                            .await
+                            .map_err(|_| TransactionError::Concurrent)?;
+                    }
+                    let replaced = (self.key.as_str(), stored.map_or(0, |it| it.revision));
+                    if let Some(new) =
+                        control::replace_producer(store, replaced, new, offsets).await?
+                    {
+                        return Ok(new);
+                    }
+                }
+                result if is_current => {
+                    return result.and(stored.ok_or(TransactionError::UnknownProducer));
+                }
+                _ => Box::pin(self.handle.refresh_states()).await?,
+            }
+            is_current = true;
+        }
+        Err(TransactionError::Concurrent)
+    }
+
+    /// Checks that the table and the account's quota have space for the growth of a producer.
+    async fn reserve(
+        &self,
+        old: Option<&TransactionalProducer>,
+        new: &TransactionalProducer,
+    ) -> Result<(), StoreError> {
+        let (StoreHandle { store, principal }, account) = (self.handle, split_key(&self.key).0);
+        let bytes = new.bytes(&self.key);
+        if bytes > PRODUCER_BYTES_MAX {
+            let mib = PRODUCER_BYTES_MAX >> 20;
+            return Err(StoreError::Refused(format!(
+                "the partitions and offsets of a transaction must take at most {mib} MiB"
+            )));
+        }
+        let added = bytes.saturating_sub(old.map_or(0, |old| old.bytes(&self.key)));
+        let usage = || store.metadata.state().transactions(|table| table.usage(account));
+        let has_space = || match (usage(), principal.quota_account()) {
+            (usage, Some(_)) => added <= usage.remaining(),
+            (usage, None) => added <= usage.limit.saturating_sub(usage.used),
+        };
+        if has_space() {
+            return Ok(());
+        }
+        let (prefix, before_ms) = (
+            producer_key(account, ""),
+            (self.handle.now_us() / 1000).saturating_sub(EVICTION_IDLE_MS),
+        );
+        if store
+            .metadata
+            .state()
+            .transactions(|table| table.expired(&prefix, before_ms).next().is_some())
+        {
+            control::change_transactions(store, TransactionChange::Expire { prefix, before_ms })
+                .await?;
+        }
+        if has_space() {
+            return Ok(());
+        }
+        Err(StoreError::Refused(
+            principal.refuse_over_quota(SharedResource::Transactions, usage().limit),
+        ))
+    }
+}
+
+fn merge(offsets: &mut GroupOffsets, new: &GroupOffsets) {
+    for (topic, partitions) in new {
+        offsets.entry(topic.clone()).or_default().extend(partitions.clone());
+    }
+}
