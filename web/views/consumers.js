@@ -1,4 +1,4 @@
-// Native consumers, Kafka groups and MQTT sessions: their lag, and their offsets.
+// Native consumers, Kafka groups and MQTT sessions: their lag, their offsets, and the transactions that they wait for.
 
 import { pollQuery, queryChart } from '../components/chart.js';
 import { confirmButton, formButton } from '../components/dialog.js';
@@ -8,7 +8,7 @@ import { countCell, table } from '../components/table.js';
 import { selectedRange, timeRangePicker } from '../components/time_range.js';
 import { currentUser, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import { COUNT, formatCount } from '../lib/format.js';
+import { COUNT, formatCount, formatDuration } from '../lib/format.js';
 import { may } from '../lib/session.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
 import { messagesLink } from './topics.js';
@@ -58,6 +58,25 @@ function consumerView(kind, id) {
     }))])];
 }
 
+/** A card with the transactions that are not complete, if there are any. */
+function transactionsCard() {
+  const poller = poll('transactions', null, () => get('messages/transactions'), LAG_INTERVAL_MS);
+  const abortButton = ({ id, account }) => confirmButton('Abort', `Abort the open transaction of ${id}, and fence its producer?`, async () => {
+    await send('POST', 'messages/transactions/abort', { id, account });
+    return `The transaction of ${id} is aborted.`;
+  });
+  return (poller.error || poller.value?.transactions.length > 0) && card('Open transactions', whenLoaded(poller, ({ transactions }) => table({
+    name: 'transactions', rows: filterBySearch(transactions, (item) => `${item.id} ${item.topics} ${item.groups}`).sort((a, b) => b.age_ms - a.age_ms),
+    key: ({ id, account }) => `${account}/${id}`, empty: 'No matching transactions.',
+    columns: [
+      ['Transactional id', (item) => [item.id, small(item.account)], 'name'], ['State', ({ status }) => badge(status === 'open' ? 'ok' : 'warning', status)],
+      ['Age', (item) => formatDuration(item.age_ms), 'num'], ['Timeout', (item) => formatDuration(item.timeout_ms), 'num'],
+      ['Topics', ({ topics }) => topics.join(', '), 'text'], ['Groups', ({ groups }) => groups.join(', '), 'text'],
+      may('admin') && ['Actions', (item) => item.status === 'open' && abortButton(item)],
+    ],
+  })));
+}
+
 export function consumersView(kind, id) {
   if (id) return consumerView(kind, id);
   const linkOf = (consumer) => linkTo(['consumers', consumer.kind, consumer.id], { account: consumer.kind.startsWith('mqtt') && consumer.account });
@@ -69,5 +88,5 @@ export function consumersView(kind, id) {
       ['Consumer', (item) => [link(linkOf(item), item.id), small(KIND_NAMES[item.kind])], 'name'], ['Lag', lagOf, 'num'], ['State', stateOf],
       ['Topics', (item) => patternsOf(item).slice(0, 3).join(', ') + (item.subscriptions.length > 3 ? ` and ${item.subscriptions.length - 3} more` : ''), 'text'], ['Account', ({ account }) => account],
     ],
-  })))];
+  }))), transactionsCard()];
 }

@@ -35,6 +35,7 @@ mod settings;
 mod stream;
 mod tail;
 mod topics;
+mod transactions;
 mod up;
 mod verify;
 mod work;
@@ -114,6 +115,9 @@ enum Command {
     /// Show the lag of consumers, Kafka groups and MQTT sessions, and reset their offsets
     #[command(aliases = ["group", "groups"])]
     Consumers(Box<consumers::ConsumersArgs>),
+    /// Show the open transactions of Kafka producers, and abort them
+    #[command(alias = "transaction")]
+    Transactions(Box<transactions::TransactionsArgs>),
     /// Send and receive the messages of queues, and manage queues
     #[command(alias = "queues")]
     Queue(queue::QueueArgs),
@@ -195,7 +199,7 @@ fn help_template() -> String {
         if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == name) {
             text += &format!("\n{header}{heading}:{header:#}\n");
         }
-        text += &format!("  {literal}{name:<10}{literal:#}{about}\n");
+        text += &format!("  {literal}{name:<14}{literal:#}{about}\n");
     }
     text + &format!("\n{header}Options:{header:#}\n{{options}}")
 }
@@ -278,6 +282,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Context(args) => context::run(&args)?,
         Command::Fetch(args) => fetch::run(&args)?,
         Command::Stream(args) => block_on(stream::run(&args))?,
+        Command::Transactions(args) => block_on(transactions::run(&args))?,
         Command::Consumers(args) => block_on(consumers::run(&args))?,
         Command::Queue(args) => block_on(queue::run(&args))?,
         Command::Topics(args) => block_on(topics::run(&args))?,

@@ -11,7 +11,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId};
-use aklight_protocol::api::{ConsumerReset, ConsumerSelector, ConsumerView, NewStream, StreamView};
+use aklight_protocol::api::{
+    ConsumerReset, ConsumerSelector, ConsumerView, NewStream, StreamView, TransactionSelector,
+    TransactionView,
+};
 use reqwest::header::HOST;
 use reqwest::redirect::Policy;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
@@ -332,6 +335,32 @@ impl AdminClient {
     /// Fails in the same cases as [`Self::reset_consumer`].
     pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<(), ClientError> {
         self.mutate::<Value>(Method::DELETE, &selector.path(""), None).await.map(drop)
+    }
+
+    /// Returns the transactions of Kafka producers that are not complete, as far as the client may see them.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub async fn transactions(&self) -> Result<Vec<TransactionView>, ClientError> {
+        #[derive(serde::Deserialize)]
+        struct TransactionList {
+            transactions: Vec<TransactionView>,
+        }
+        Ok(self.get::<TransactionList>("/messages/transactions").await?.transactions)
+    }
+
+    /// Aborts the open transaction of a transactional id, and fences its producer.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`]. The status is 404 if the id has no open transaction, and 409 if it has
+    /// just been committed.
+    pub async fn abort_transaction(
+        &self,
+        selector: &TransactionSelector,
+    ) -> Result<(), ClientError> {
+        self.mutate::<Value>(Method::POST, "/messages/transactions/abort", Some(&json!(selector)))
+            .await
+            .map(drop)
     }
 
     /// Sends a request to one broker.

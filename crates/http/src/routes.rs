@@ -25,7 +25,9 @@ use super::auth::{accounts, join, login, oauth, sessions};
 use super::auth_layer::{self, AuthLayer, RoutePolicy};
 use super::ingest::{otlp, remote_write};
 use super::limits::{ConnectionContext, RequestClass};
-use super::messages::{consumers, queue_messages, queues, stream, topic_tree, topics};
+use super::messages::{
+    consumers, queue_messages, queues, stream, topic_tree, topics, transactions,
+};
 use super::problem::Problem;
 use super::prometheus::{labels, query, rules};
 use super::settings::{channel_test, preview};
@@ -180,6 +182,10 @@ fn messaging_routes() -> Vec<Route> {
         delete!("/messages/consumers/{id}", reader, consumers::delete).with_class(Interactive),
         post!("/messages/consumers/{id}/reset", reader, consumers::reset).with_class(Interactive),
         post!("/messages/consumers/{id}/rewind", reader, consumers::rewind).with_class(Interactive),
+        get!("/messages/transactions", AnyPermission(&[Read, Write, Admin]), transactions::list)
+            .with_class(Interactive),
+        post!("/messages/transactions/abort", AnyTopic(Admin), transactions::abort)
+            .with_class(Interactive),
         get!("/messages/queues", viewer, queues::list).with_class(Interactive),
         post!("/messages/queues", queue_user, queues::create).with_class(Interactive),
         get!("/messages/queues/{name}", viewer, queues::get).with_class(Interactive),

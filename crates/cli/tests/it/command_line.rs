@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use crate::support::{aklight, run, temp_dir, unused_address};
 
-const COMMANDS: [&str; 34] = [
+const COMMANDS: [&str; 35] = [
     "serve",
     "up",
     "broker",
@@ -27,6 +27,7 @@ const COMMANDS: [&str; 34] = [
     "fetch",
     "stream",
     "consumers",
+    "transactions",
     "queue",
     "work",
     "sql",

@@ -7,7 +7,7 @@ use aklight_auth::AccountKind;
 use aklight_common::labels::NAME;
 use aklight_common::sample::Value as SampleValue;
 use aklight_promql::{Annotations, EvalSteps, Query as PromqlQuery};
-use aklight_protocol::api::{BrokerState, DiagnosticsView, Finding};
+use aklight_protocol::api::{BrokerState, DiagnosticsView, Finding, TransactionView};
 use aklight_store::{AlertingCheck, ReadinessFailure, StoreHandle};
 use axum::Json;
 use axum::extract::{Query, State};
@@ -19,6 +19,9 @@ use self::findings::{Diagnostics, examine, is_consumer_starting};
 use crate::api::latest::latest_json;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
+
+/// The age from which a transaction is reported, in milliseconds. Kafka Streams gives up after ten seconds by default.
+const LONG_TRANSACTION_MS: u64 = 10_000;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -70,6 +73,7 @@ pub(crate) async fn handler(
     let alive = diagnostics.cluster.brokers.iter().filter(|it| it.state == BrokerState::Alive);
     metrics.retain(|(broker, ..)| alive.clone().any(|it| it.id.to_string() == *broker));
     findings.extend(history::check_stores(&metrics));
+    findings.extend(check_transactions(&store.transactions()?));
     if store.principal().acl()?.has_any(aklight_auth::Permission::Admin) {
         for kind in [AccountKind::Key, AccountKind::User] {
             let accounts = store.accounts(kind).await.unwrap_or_default();
@@ -99,6 +103,19 @@ fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -
         )
     };
     failures.chunk_by(|one, next| one.summary == next.summary).map(finding).collect()
+}
+
+/// Returns a finding if a transaction has held back the readers of its topics for long.
+fn check_transactions(transactions: &[TransactionView]) -> Option<Finding> {
+    let oldest =
+        transactions.iter().filter(|it| !it.topics.is_empty()).max_by_key(|it| it.age_ms)?;
+    let text = format!(
+        "the transaction of '{}' began {} s ago, and readers get no later records of {}: see `aklight transactions list`",
+        oldest.id.escape_debug(),
+        oldest.age_ms / 1000,
+        oldest.topics.join(", ")
+    );
+    (oldest.age_ms > LONG_TRANSACTION_MS).then(|| Finding::note("transactions", text))
 }
 
 /// Returns the metrics that the brokers store about their series stores: the broker, the name and the value of each.

@@ -6,6 +6,7 @@
 //!   (`topics`)
 //! - `GET /messages/messages/topic/PATTERN`: sends records as server-sent events (`stream`, `events`)
 //! - `/messages/consumers`: shows the lag of the consumers of all protocols, and resets them (`consumers`)
+//! - `/messages/transactions`: lists the open transactions of Kafka producers, and aborts them (`transactions`)
 //!
 //! The handlers only translate. The store checks the permissions for each topic and queue. `content` reads bodies and
 //! keeps bytes that are not text intact. `times` parses durations and timestamps.
@@ -19,3 +20,4 @@ pub(super) mod stream;
 mod times;
 pub(super) mod topic_tree;
 pub(super) mod topics;
+pub(super) mod transactions;

@@ -7,7 +7,14 @@ use aklight_store::StoreHandle;
 
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
 
-const END: Family = ("aklight_partition_end_offset", "The next offset that readers will see.");
+const END: Family = (
+    "aklight_partition_end_offset",
+    "The high watermark: the offset after the last replicated record.",
+);
+const UNSTABLE: Family = (
+    "aklight_partition_unstable_records",
+    "Records that readers do not get yet, because they follow an open transaction.",
+);
 const START: Family = ("aklight_partition_start_offset", "The log start offset.");
 const SIZE: Family = ("aklight_partition_size_bytes", "Size of the partition's log on disk.");
 const INFO: Family = ("aklight_partition_info", "1 for the stream that the partition belongs to.");
@@ -67,7 +74,9 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
         let Some(stream) = store.stream_name(partition.id) else { continue };
         let id = ("partition", partition.id.to_string());
         let labels = Labels::new([id.clone()]);
-        snapshot.add(END, &labels, Some(partition.end.0 as f64));
+        snapshot.add(END, &labels, Some(partition.high_watermark.0 as f64));
+        let unstable = partition.high_watermark.0.saturating_sub(partition.end.0);
+        snapshot.add(UNSTABLE, &labels, partition.has_transactions.then_some(unstable as f64));
         snapshot.add(START, &labels, Some(partition.start.0 as f64));
         snapshot.add(SIZE, &labels, Some(partition.bytes as f64));
         snapshot.add(
