@@ -30,6 +30,10 @@ pub enum Rule {
     DeliveryOrder,
     Tombstones,
     ExactQueries,
+    NoAbortedReads,
+    NoLostTransactions,
+    AtomicTransactions,
+    ExactlyOnce,
 }
 
 impl Rule {
@@ -65,6 +69,12 @@ impl Rule {
             Self::DeliveryOrder => "a consumer receives the records of a key in order",
             Self::Tombstones => "a deleted key does not reappear",
             Self::ExactQueries => "a query returns every acknowledged sample once, or an error",
+            Self::NoAbortedReads => "readers get only the records of committed transactions",
+            Self::NoLostTransactions => "an acknowledged commit loses no record",
+            Self::AtomicTransactions => {
+                "a transaction takes effect in all partitions and offsets, or in none"
+            }
+            Self::ExactlyOnce => "a group with transactions processes each record once",
         }
     }
 }

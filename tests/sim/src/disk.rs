@@ -17,7 +17,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
 
-use crate::injected_bugs::{InjectedBug, has_take, with_skipped_compaction};
+use crate::injected_bugs::{
+    InjectedBug, has_take, with_skipped_compaction, without_aborted_offsets,
+};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 
@@ -98,9 +100,14 @@ impl SimDisk {
             log.purge(covered, Box::new(drop));
             driver.run_once();
         }
-        if self.bug == Some(InjectedBug::SkippedCompaction)
+        let change_checkpoint = match self.bug {
+            Some(InjectedBug::SkippedCompaction) => Some(with_skipped_compaction as fn(&[u8]) -> _),
+            Some(InjectedBug::ForgottenAborts) => Some(without_aborted_offsets as _),
+            _ => None,
+        };
+        if let Some(change) = change_checkpoint
             && let Ok(Some((covered, checkpoint))) = log.read_checkpoint()
-            && let Some(changed) = with_skipped_compaction(&checkpoint)
+            && let Some(changed) = change(&checkpoint)
         {
             // If the disk is full, this start has no bug.
             let _ = log.save_checkpoint(covered, changed);

@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::Range;
 
 use aklight_oracle::Rule;
-use aklight_store::transport::RpcKind;
+use aklight_store::transport::{Envelope, RpcKind};
 use bytes::Bytes;
 use clap::ValueEnum;
 
@@ -25,6 +25,9 @@ const TOPIC_MOVED_TEXT: &[u8] = b"a stream was created, changed or deleted";
 
 /// The first byte of a leader's response if it has stored a forwarded batch. The first offset follows.
 const STORED_RESPONSE_TAG: u8 = 2;
+
+/// The name of the query that writes the marker of transactions (`crates/store/src/partition/transactions.rs`).
+const MARKER_QUERY: &[u8] = b"transaction_marker";
 
 /// Returns the index after the first occurrence of `text`.
 fn find_end(bytes: &[u8], text: &[u8]) -> Option<usize> {
@@ -51,6 +54,27 @@ pub fn with_skipped_compaction(checkpoint: &[u8]) -> Option<Vec<u8>> {
     };
     let (old, new) = (number("compacted_end")?, number("next_offset")?);
     Some([&checkpoint[..old.start], &checkpoint[new], &checkpoint[old.end..]].concat())
+}
+
+/// Copies a partition's checkpoint without the offsets of its aborted records. Returns `None` if it has had no transaction.
+#[must_use]
+pub fn without_aborted_offsets(checkpoint: &[u8]) -> Option<Vec<u8>> {
+    let start = find_end(checkpoint, b"\"aborted\":[")?;
+    let end = start + find_end(&checkpoint[start..], b"]")? - 1;
+    Some([&checkpoint[..start], &checkpoint[end..]].concat())
+}
+
+/// If a query is a marker that commits a branch, returns a copy that names another branch. The query begins with its
+/// checksum, and ends with the committed branches: their number, and then a varint of several bytes for each.
+#[must_use]
+pub fn without_last_commit(query: &[u8]) -> Option<Bytes> {
+    find_end(query, MARKER_QUERY)?;
+    let mut bytes = query.to_vec();
+    let (checksum, rest) = bytes.split_first_chunk_mut::<4>()?;
+    let [.., changed, 1..=u8::MAX] = rest else { return None };
+    *changed ^= 1;
+    *checksum = crc32c::crc32c(rest).to_le_bytes();
+    Some(bytes.into())
 }
 
 /// Whether these bytes of a log contain a `take` record, which assigns messages of a queue to a worker.
@@ -122,15 +146,23 @@ pub enum InjectedBug {
     /// The object store serves an upload before it is durable, and loses it with the next crash. So the local segment is
     /// deleted before its upload is committed.
     DeletedBeforeUpload,
+    /// When a partition's log is opened, its checkpoint lacks the offsets of the aborted records.
+    ForgottenAborts,
+    /// The network removes a committed transaction from a marker. So the partition aborts it.
+    CommitAsAbort,
+    /// The network drops a marker, and replies with the response to an earlier one. So the coordinator completes a
+    /// transaction that one of its partitions has not committed.
+    DroppedMarker,
 }
 
 impl InjectedBug {
-    /// Whether the network replays earlier responses to messages of this kind.
+    /// Whether the network replays earlier responses to such a message.
     #[must_use]
-    pub const fn replays(self, kind: u32) -> bool {
+    pub fn replays(self, message: &Envelope) -> bool {
         match self {
-            Self::ReplayedResponses => kind == RpcKind::Command as u32,
-            Self::StaleHighWatermark => kind == RpcKind::Barrier as u32,
+            Self::ReplayedResponses => message.kind == RpcKind::Command as u32,
+            Self::StaleHighWatermark => message.kind == RpcKind::Barrier as u32,
+            Self::DroppedMarker => find_end(&message.body, MARKER_QUERY).is_some(),
             _ => false,
         }
     }
@@ -159,6 +191,12 @@ impl InjectedBug {
         matches!(self, Self::SkippedCompaction | Self::AckAfterFence | Self::DeletedBeforeSuccessor)
     }
 
+    /// Whether the bug shows only in a run with transactions.
+    #[must_use]
+    pub const fn needs_transactions(self) -> bool {
+        matches!(self, Self::ForgottenAborts | Self::CommitAsAbort | Self::DroppedMarker)
+    }
+
     /// Returns the guarantees of AKLight that the bug violates. The simulation has found the bug if it reports a
     /// violation of one of them.
     #[must_use]
@@ -181,6 +219,9 @@ impl InjectedBug {
             // A read of a missing object is an error, so the final audit cannot end.
             Self::DeletedBeforeUpload => &[Rule::Liveness],
             Self::PurgeBeforeFlush => &[Rule::ExactQueries],
+            Self::ForgottenAborts => &[Rule::NoAbortedReads],
+            Self::CommitAsAbort => &[Rule::NoLostTransactions],
+            Self::DroppedMarker => &[Rule::AtomicTransactions],
         }
     }
 }

@@ -106,8 +106,16 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
 
 /// Returns the command-line arguments that make this program run a single seed.
 fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
-    let RunMode { fsync_interval, single_replica, queues, kafka_mqtt, streams, series, placement } =
-        mode;
+    let RunMode {
+        fsync_interval,
+        single_replica,
+        queues,
+        kafka_mqtt,
+        streams,
+        series,
+        transactions,
+        placement,
+    } = mode;
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
     args.extend(bug.into_iter().flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]));
     args.extend(fsync_interval.then(|| "--fsync-interval".to_owned()));
@@ -117,6 +125,7 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
     args.extend(streams.then(|| "--streams".to_owned()));
     args.extend(placement.then(|| "--placement".to_owned()));
     args.extend(series.then(|| "--series".to_owned()));
+    args.extend(transactions.then(|| "--transactions".to_owned()));
     args
 }
 

@@ -22,6 +22,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Duration, Instant};
 
+use crate::client::transactions::TransactionOutcome;
 use crate::client::{
     self, AuditStatus, ClientContext, ClientProgress, ConsumerSpec, ProducerSpec, QUEUES, RunPhase,
     WorkerSpec,
@@ -71,6 +72,9 @@ const FAULTS_US: (u64, u64) = (8_000_000, 30_000_000);
 /// The same for a run with streams or series. Retention runs every ten seconds, and drops a tombstone in its third round.
 const STREAM_FAULTS_US: (u64, u64) = (35_000_000, 65_000_000);
 
+/// The same for a run with transactions. Most of these runs include a round of compaction.
+const TRANSACTION_FAULTS_US: (u64, u64) = (12_000_000, 45_000_000);
+
 /// How long a healthy cluster may take to compact all records, in microseconds. The limit allows for three rounds of
 /// retention, and for the 15 seconds in which a replica does not compact after it has sent a snapshot.
 const COMPACTION_US_MAX: u64 = 60_000_000;
@@ -103,6 +107,9 @@ pub struct RunMode {
     /// Write and query samples, and let retention delete their records after a second
     #[arg(long, conflicts_with_all = ["queues", "kafka_mqtt", "streams"])]
     pub series: bool,
+    /// Run Kafka transactions and a consumer group, with compaction
+    #[arg(long, conflicts_with_all = ["queues", "kafka_mqtt", "streams", "series"])]
+    pub transactions: bool,
     /// Begin with up to seven brokers, decommission them, rebuild the replicas of dead ones, and upload old segments
     #[arg(long)]
     pub placement: bool,
@@ -148,6 +155,7 @@ struct Simulation {
     has_kafka_mqtt: bool,
     has_streams: bool,
     has_series: bool,
+    has_transactions: bool,
     observed_terms: BTreeSet<(u32, u64)>,
     /// The Raft groups that were seen during a reassignment, each with its target.
     reassignments: BTreeSet<(String, Vec<u64>)>,
@@ -161,16 +169,18 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let trace = Trace::new(verbose);
     let fsync = if mode.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
     let net = SimNetwork::new(seed, trace.clone(), bug);
-    // Queues, streams and series exclude each other. An injected bug that needs one of them overrides the mode.
-    let (has_queues, has_streams, has_series) = match bug {
-        Some(bug) if bug.needs_queues() => (true, false, false),
-        Some(bug) if bug.needs_streams() => (false, true, false),
-        Some(InjectedBug::PurgeBeforeFlush) => (false, false, true),
-        _ => (mode.queues, mode.streams, mode.series),
+    // Queues, streams, series and transactions exclude each other. An injected bug that needs one overrides the mode.
+    let (has_queues, has_streams, has_series, has_transactions) = match bug {
+        Some(bug) if bug.needs_queues() => (true, false, false, false),
+        Some(bug) if bug.needs_streams() => (false, true, false, false),
+        Some(InjectedBug::PurgeBeforeFlush) => (false, false, true, false),
+        Some(bug) if bug.needs_transactions() => (false, false, false, true),
+        _ => (mode.queues, mode.streams, mode.series, mode.transactions),
     };
+    let has_snapshots = has_streams || has_series || has_transactions;
     let retention_us = if has_queues || has_series { SHORT_RETENTION_US } else { RETENTION_US };
     // Small segments let retention delete records after about a second, and give a base several files.
-    let segment_bytes = if has_queues || has_streams || has_series { 8 << 10 } else { 32 << 10 };
+    let segment_bytes = if has_queues || has_snapshots { 8 << 10 } else { 32 << 10 };
     let listeners = SimListeners::default();
     let has_placement = mode.placement || bug.is_some_and(InjectedBug::needs_placement);
     let objects = has_placement.then(|| SimObjectStorage::new(seed, trace.clone(), bug));
@@ -196,7 +206,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let clients_started = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
     let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
-    let mut nemesis = Nemesis::new(seed, brokers, bug, has_streams || has_series);
+    let mut nemesis = Nemesis::new(seed, brokers, bug, has_snapshots);
     if has_placement {
         nemesis.enable_placement();
     }
@@ -217,6 +227,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         has_kafka_mqtt: mode.kafka_mqtt,
         has_streams,
         has_series,
+        has_transactions,
         observed_terms: BTreeSet::new(),
         reassignments: BTreeSet::new(),
     };
@@ -262,9 +273,17 @@ impl Simulation {
                 return Ok(self.report(vec!["a stream was not created in time".to_owned()]));
             }
         }
+        while self.has_transactions && self.request(client::transactions::set_up)?.is_none() {
+            if self.now_us() > BOOTSTRAP_US_MAX {
+                return Ok(self.report(vec!["the topics were not created in time".to_owned()]));
+            }
+        }
         self.start_clients();
-        let (shortest_us, longest_us) =
-            if self.has_streams || self.has_series { STREAM_FAULTS_US } else { FAULTS_US };
+        let (shortest_us, longest_us) = match self.has_transactions {
+            true => TRANSACTION_FAULTS_US,
+            false if self.has_streams || self.has_series => STREAM_FAULTS_US,
+            false => FAULTS_US,
+        };
         let until_us = self.now_us() + self.rng.between(shortest_us, longest_us);
         while self.now_us() < until_us {
             self.nemesis.step(&mut self.hosts, &self.sim)?;
@@ -296,6 +315,11 @@ impl Simulation {
             let expects_compaction = self.nemesis.faults.clocks == 0;
             let task = client::streams::audit(ctx, ids, audit.clone(), expects_compaction);
             (self.clients.spawn(task), CONVERGE_US_MAX + COMPACTION_US_MAX)
+        } else if self.has_transactions {
+            (
+                self.clients.spawn(client::transactions::audit(ctx, ids, audit.clone())),
+                CONVERGE_US_MAX,
+            )
         } else if self.has_series {
             (self.clients.spawn(client::series::audit(ctx, audit.clone())), CONVERGE_US_MAX)
         } else {
@@ -414,6 +438,9 @@ impl Simulation {
         if self.has_series {
             return client::series::start(&self.clients, |name| self.client_context(name));
         }
+        if self.has_transactions {
+            return client::transactions::start(&self.clients, |name| self.client_context(name));
+        }
         let ctx = |name: String| self.client_context(&name);
         // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
         // log. One of each kind is enough, and more would slow the run down.
@@ -462,7 +489,8 @@ impl Simulation {
         let faults = self.nemesis.faults;
         let write_paths: WritePathCounts =
             self.hosts.iter().flat_map(|host| &host.write_paths).copied().sum();
-        let samples = self.progress.samples.lock();
+        let (samples, transactions) =
+            (self.progress.samples.lock(), self.progress.transactions.lock());
         let counters = vec![
             ("simulated_us", self.now_us()),
             ("sent", counts.sent),
@@ -493,6 +521,13 @@ impl Simulation {
             ("stream_changes", self.progress.stream_changes.load(Ordering::Relaxed)),
             ("samples_acked", samples.acknowledged.len() as u64),
             ("queries", samples.queries),
+            ("commits", transactions.count(TransactionOutcome::Committed)),
+            (
+                "aborts",
+                transactions.count(TransactionOutcome::Aborted)
+                    + transactions.count(TransactionOutcome::Open),
+            ),
+            ("unknown_commits", transactions.count(TransactionOutcome::Unknown)),
             ("mailbox_inline", write_paths.mailbox_inline),
             ("log_inline", write_paths.log_inline),
             ("log_queued", write_paths.log_queued),

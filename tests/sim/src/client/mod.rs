@@ -1,5 +1,5 @@
 //! Simulated clients. They report the responses of the brokers to the oracle, and connect to another broker after a
-//! failure. All speak the line protocol, except `kafka` and `mqtt`.
+//! failure. All speak the line protocol, except `kafka`, `mqtt` and `transactions`.
 //!
 //! All clients run on one runtime. Each has its own random numbers, so that its behaviour depends only on the responses
 //! that it gets.
@@ -16,6 +16,7 @@ mod reader;
 mod sender;
 pub mod series;
 pub mod streams;
+pub mod transactions;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -74,11 +75,12 @@ pub struct ClientProgress {
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
     pub delivered: Mutex<BTreeMap<u32, ConsumerProgress>>,
-    /// The violations of guarantees for Kafka, MQTT and series that clients have found. The oracle does not know these.
+    /// The violations of guarantees for Kafka, MQTT, series and transactions that clients have found. The oracle does not know these.
     pub violations: Mutex<Vec<String>>,
     /// The number of requests to change a stream that have succeeded.
     pub stream_changes: AtomicU64,
     pub samples: Mutex<series::SampleHistory>,
+    pub transactions: Mutex<transactions::TransactionHistory>,
 }
 
 /// The progress of a persistent consumer.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::{InboundRpc, NetworkState, SimNetwork, trace_message};
+use crate::injected_bugs::{InjectedBug, without_last_commit};
 use crate::trace::Trace;
 
 type CallResult = Result<Bytes, PeerError>;
@@ -27,6 +28,8 @@ struct PendingCall {
     to: u64,
     kind: u32,
     group: u32,
+    /// Whether an injected bug replays the responses to such calls.
+    is_replayed: bool,
     response: oneshot::Sender<CallResult>,
 }
 
@@ -39,18 +42,23 @@ impl NetworkState {
     /// Sends a call, and returns a receiver for its response.
     pub(super) fn send_call(
         &mut self,
-        message: Envelope,
+        mut message: Envelope,
         now_us: u64,
     ) -> oneshot::Receiver<CallResult> {
+        if self.bug == Some(InjectedBug::CommitAsAbort) {
+            message.body = without_last_commit(&message.body).unwrap_or(message.body);
+        }
+        let is_replayed = self.bug.is_some_and(|bug| bug.replays(&message));
         let (response, receiver) = oneshot::channel();
         let (from, to, kind, group) = (message.from, message.to, message.kind, message.group);
         let id = self.new_id();
         let Some(from_incarnation) = self.incarnation(from) else { return receiver };
-        self.calls
-            .waiting
-            .insert(id, PendingCall { from, from_incarnation, to, kind, group, response });
+        self.calls.waiting.insert(
+            id,
+            PendingCall { from, from_incarnation, to, kind, group, is_replayed, response },
+        );
         let link = self.link(from, to);
-        if self.bug.is_some_and(|bug| bug.replays(kind))
+        if is_replayed
             && self.rng.one_in(4)
             && let Some(response) = self.calls.last_responses.get(&(kind, group)).cloned()
         {
@@ -134,7 +142,7 @@ impl NetworkState {
         let Some(waiting) = self.calls.waiting.get(&id) else { return };
         let (from, to, key) = (waiting.from, waiting.to, (waiting.kind, waiting.group));
         if let Ok(bytes) = &response
-            && self.bug.is_some_and(|bug| bug.replays(key.0))
+            && waiting.is_replayed
         {
             self.calls.last_responses.insert(key, bytes.clone());
         }

@@ -60,6 +60,18 @@ fn a_run_with_streams_has_one_trace() {
 }
 
 #[test]
+fn a_run_with_transactions_has_one_trace_and_no_violation() {
+    let arguments = ["--seed", "3", "--transactions", "--single-replica"];
+    let (first, second) = std::thread::scope(|scope| {
+        let other = scope.spawn(|| sim(&arguments));
+        (sim(&arguments), other.join().expect("ran"))
+    });
+    let text = String::from_utf8_lossy(&first.stdout);
+    assert!(first.status.success() && first.stdout == second.stdout, "{text}");
+    assert!(!text.contains(" commits=0 ") && !text.contains(" aborts=0 "), "{text}");
+}
+
+#[test]
 fn a_single_replica_takes_every_write_path() {
     for mode in [&["--single-replica"][..], &["--single-replica", "--fsync-interval"]] {
         let counts = run(1, mode);

@@ -88,7 +88,7 @@ pub fn start(clients: &Runtime, context: impl Fn(&str) -> ClientContext) {
 }
 
 /// Makes a request at the store of a broker. After a timeout, the broker may still carry it out.
-async fn request<T, F>(
+pub(super) async fn request<T, F>(
     ctx: &ClientContext,
     broker: u64,
     make_request: impl FnOnce(StoreHandle) -> F,
@@ -108,7 +108,7 @@ where
 }
 
 /// Returns one of the brokers that accept clients.
-fn random_broker(ctx: &mut ClientContext) -> Option<u64> {
+pub(super) fn random_broker(ctx: &mut ClientContext) -> Option<u64> {
     let brokers = ctx.listeners.brokers();
     ctx.rng.pick(&brokers).copied()
 }
