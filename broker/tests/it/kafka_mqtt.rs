@@ -5,7 +5,10 @@ pub mod frames;
 mod fuzz;
 pub mod kafka;
 mod kafka_produce;
+mod kafka_transactions;
+mod kafka_versions;
 pub(crate) mod mqtt;
+mod reference_client;
 
 use std::net::SocketAddr;
 

@@ -20,7 +20,8 @@ pub fn request(
     body: impl FnOnce(&mut Encoder) -> &mut Encoder,
 ) -> Vec<u8> {
     let mut out = Encoder::new(version);
-    body(out.i16(key as i16).i16(version).i32(7).string("test"));
+    out.i16(key as i16).i16(version).i32(7).string("test").is_flexible = key.is_flexible(version);
+    body(out.tagged_fields());
     out.finish().expect("small")
 }
 
@@ -141,8 +142,9 @@ pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
         }
         return produce(&[("metrics.t", &batch)]);
     }
-    if rng.random_ratio(1, 10) {
-        let mut body = admin_frame(rng).split_off(4);
+    if rng.random_ratio(1, 5) {
+        let mut body =
+            if rng.random() { admin_frame(rng) } else { transaction_frame(rng) }.split_off(4);
         corrupt(&mut body, rng);
         return [&(body.len() as u32).to_be_bytes()[..], &body[..]].concat();
     }
@@ -197,6 +199,62 @@ pub fn mqtt_frame(rng: &mut SmallRng) -> Vec<u8> {
     };
     corrupt(&mut frame, rng);
     frame
+}
+
+/// Returns a valid request about transactions, in any version.
+fn transaction_frame(rng: &mut SmallRng) -> Vec<u8> {
+    let keys = [
+        ApiKey::InitProducerId,
+        ApiKey::AddPartitionsToTxn,
+        ApiKey::TxnOffsetCommit,
+        ApiKey::EndTxn,
+        ApiKey::OffsetFetch,
+    ];
+    let key = *keys.choose(rng).expect("some");
+    let versions =
+        SUPPORTED_APIS.iter().find(|api| api.key == key).expect("supported").versions.clone();
+    request(key, rng.random_range(versions), |out| {
+        match key {
+            ApiKey::InitProducerId => out.string("p").i32(1000).since(3).i64(1).since(3).i16(0),
+            ApiKey::AddPartitionsToTxn => out
+                .string("p")
+                .i64(1)
+                .i16(0)
+                .count(1)
+                .string("t")
+                .count(2)
+                .i32(0)
+                .i32(1)
+                .tagged_fields(),
+            ApiKey::TxnOffsetCommit => {
+                out.string("p")
+                    .string("g")
+                    .i64(1)
+                    .i16(0)
+                    .since(3)
+                    .i32(-1)
+                    .since(3)
+                    .string("")
+                    .since(3)
+                    .nullable_string(None);
+                out.count(1)
+                    .string("t")
+                    .count(1)
+                    .i32(0)
+                    .i64(5)
+                    .since(2)
+                    .i32(-1)
+                    .string("m")
+                    .tagged_fields()
+                    .tagged_fields()
+            }
+            ApiKey::EndTxn => out.string("p").i64(1).i16(0).i8(1),
+            _ => {
+                out.string("g").count(1).string("t").count(1).i32(0).tagged_fields().since(7).i8(1)
+            }
+        }
+        .tagged_fields()
+    })
 }
 
 fn corrupt(bytes: &mut Vec<u8>, rng: &mut SmallRng) {

@@ -46,7 +46,7 @@ impl KafkaTestClient {
         self.0.read_exact(&mut length).expect("a response");
         let mut frame = vec![0; u32::from_be_bytes(length) as usize];
         self.0.read_exact(&mut frame).expect("a response");
-        read(&mut Decoder { rest: &frame[4..], version: 0 }).expect("a valid response")
+        read(&mut Decoder::new(&frame[4..])).expect("a valid response")
     }
 
     pub fn call<T>(

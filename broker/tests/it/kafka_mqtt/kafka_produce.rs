@@ -7,10 +7,13 @@ use aklight_common::record::{RawRecord, RecordAttributes};
 use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::BatchEncoder;
 use aklight_kafka::codec::wire::Decoder;
+use kafka_protocol::messages::ProduceRequest;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use serde_json::json;
 
 use crate::kafka_mqtt::KafkaMqttBroker;
 use crate::kafka_mqtt::frames::{batch, produce, request};
+use crate::kafka_mqtt::reference_client::{ReferenceClient, text};
 use crate::support::{create_stream, delete_stream, open_socket, post};
 
 /// A topic that exists without being created.
@@ -46,7 +49,7 @@ fn read_response(socket: &mut TcpStream) -> Vec<u8> {
 /// Reads the error code and the offset of a Produce request with one batch.
 fn produced(socket: &mut TcpStream) -> (i16, i64) {
     let frame = read_response(socket);
-    let mut r = Decoder { rest: &frame[8..], version: 0 };
+    let mut r = Decoder::new(&frame[8..]);
     r.string().and_then(|_| r.take(8)).expect("a topic and a partition");
     r.i16().zip(r.i64()).expect("a result")
 }
@@ -110,6 +113,13 @@ fn a_compacted_topic_refuses_a_batch_with_a_null_key() {
     assert_eq!(post(server.broker.http, "/streams", &stream.to_string()).0, 201);
     let batches = [batch_of(&[("a", "1"), ("", "2")]), batch_of(&[("b", "3")])];
     assert_eq!(produce_all(&mut open_socket(server.kafka), "t", &batches), [(87, -1), (0, 0)]);
+    let partition = PartitionProduceData::default().with_records(Some(batches[0].clone().into()));
+    let topic =
+        TopicProduceData::default().with_name(text("t")).with_partition_data(vec![partition]);
+    let request = ProduceRequest::default().with_acks(-1).with_topic_data(vec![topic]);
+    let response = ReferenceClient::connect(server.kafka).call(&request);
+    let named = &response.responses[0].partition_responses[0].record_errors;
+    assert_eq!(named.iter().map(|it| it.batch_index).collect::<Vec<_>>(), [1]);
 }
 
 #[test]
