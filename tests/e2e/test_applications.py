@@ -1,11 +1,13 @@
 """Runs applications of Quix Streams, Faust and Sparkplug B while brokers are killed and another topic is flooded.
 
-Quix Streams and Faust process a record at least once. They may count it twice if they fail before they have committed
-it, and may write a result twice. So a broker is killed when all earlier records are committed, the next ones are sent
-during the failover, and identical results count as one. A record that is lost or processed twice changes a count.
+By default, Quix Streams and Faust process a record at least once. They may count it twice if they fail before they
+have committed it, and may write a result twice. So a broker is killed when all earlier records are committed, the next
+ones are sent during the failover, and identical results count as one. A record that is lost or processed twice changes
+a count.
 """
 
 import json
+import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -78,9 +80,8 @@ class Counter:
     """Sends numbered events to an application that counts them by key, and checks its results."""
 
     def __init__(self, cluster, key):
-        settings = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.username": "application"}
-        settings |= {"sasl.password": key, "reconnect.backoff.max.ms": 200}
-        self.cluster, self.sent, self.results = cluster, 0, {}
+        settings = kafka_clients.login(key) | {"reconnect.backoff.max.ms": 200}
+        self.cluster, self.sent, self.results, self.received = cluster, 0, {}, 0
         self.producer = kafka_clients.producer(cluster, settings | {"enable.idempotence": True})
         # It does not join the application's group, and only asks for its offsets.
         self.reader = kafka_clients.consumer(cluster, "counter", settings | {"enable.auto.commit": False})
@@ -127,6 +128,7 @@ class Counter:
             for record in self.reader.consume(1000, 0.1):
                 if not record.error():
                     topic, value = record.topic(), json.loads(record.value())
+                    self.received += 1
                     self.results[topic].add((int(record.key()), *(value[field] for field in fields[topic])))
                     if wrong := self.results[topic] - expected[topic]:
                         pytest.fail(f"after {self.sent} events, {topic} has the wrong result {wrong}")
@@ -163,15 +165,38 @@ def counter(cluster, key):
 
 
 def test_quix_streams_restores_its_counts_and_its_windows_of_event_time(cluster, start_application, counter):
-    first = start_application("quix_counter.py", "first")
+    first = start_application("quix_counter.py", "first", "at-least-once")
     counter.read("counts", "sums")
     counter.send_and_verify()
     counter.kill_brokers()
     flood_and_compact(cluster)
     counter.send_and_verify()
     assert first.stop() == 0
-    start_application("quix_counter.py", "second")
+    start_application("quix_counter.py", "second", "at-least-once")
     counter.send_and_verify()
+
+
+def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluster, start_application, counter):
+    def has_uncommitted_results():
+        counter.send()
+        first.send_signal(signal.SIGSTOP)
+        view = cluster[1].http("/messages/transactions").json()["transactions"]
+        if any(it["status"] == "open" and "counts" in it["topics"] for it in view):
+            return True
+        first.send_signal(signal.SIGCONT)
+
+    first = start_application("quix_counter.py", "first", "exactly-once")
+    counter.read("counts", "sums")
+    counter.send_and_verify()
+    counter.kill_brokers()
+    wait_for(has_uncommitted_results, interval=0.1)
+    first.kill()
+    # Quix Streams uses a new transactional id at each start, so the old transaction would be open for a minute.
+    for transaction in json.loads(cluster.admin("transactions", "--output=json")):
+        cluster.admin("transactions", "abort", transaction["id"], "--yes", check=False)
+    start_application("quix_counter.py", "second", "exactly-once")
+    counter.send_and_verify()
+    assert counter.received == sum(map(len, counter.results.values()))
 
 
 def test_faust_restores_its_table_and_repeats_nothing_after_a_restart(cluster, start_application, counter):

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from playwright.sync_api import expect
 
-from support import Cluster, free_port, run, wait_for
+from support import Cluster, free_port, kafka_clients, run, wait_for
 from support.browser import (
     CONTEXT_OPTIONS,
     PHONE,
@@ -278,15 +278,27 @@ def test_messages_are_published_and_read_by_time_by_offset_and_live(page, system
 
 
 def test_a_lagging_kafka_group_is_found_and_reset(page, system):
-    login = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", "sasl.username=root"]
-    options = [f"-X{it}" for it in (*login, f"sasl.password={system.cluster.key}", "auto.offset.reset=earliest")]
-    run("kcat", "-b", system.cluster.kafka_addresses, *options, "-c", "11", "-G", "billing", "shop.orders")
+    options = [*kafka_clients.login_flags(system.cluster.key), "-Xauto.offset.reset=earliest"]
+    kafka_clients.kcat(system.cluster, *options, "-c", "11", "-G", "billing", "shop.orders")
     open_view(page, "#/consumers")
     expect(row(page, "billing").locator("td").first).to_have_text("50")
     follow(page, "billing")
     expect(chart(page, "Lag in messages").locator(".current-value")).to_have_text("50", timeout=90_000)
     use_dialog(page, "Reset offsets", "Reset", {"Continue at": "earliest"})
     expect_status(page, "The lag is now 61")
+
+
+def test_an_open_transaction_is_listed_and_aborted(page, system):
+    system.broker.http("/messages/topics", json={"name": "invoices"})
+    # One stays open for the tests of all views.
+    for transactional_id in (HOSTILE, "invoicing"):
+        kafka_clients.begin(kafka_clients.transactional_producer(system.cluster, transactional_id), "invoices", 1)
+    open_view(page, "#/consumers")
+    expect(row(page, HOSTILE)).to_contain_text("invoices")
+    use_dialog(page, "Abort", "Abort", within=row(page, HOSTILE))
+    expect_status(page, "is aborted")
+    expect(row(page, HOSTILE)).to_have_count(0)
+    assert [it["id"] for it in system.broker.http("/messages/transactions").json()["transactions"]] == ["invoicing"]
 
 
 def test_dead_letters_are_inspected_and_redriven_and_a_queue_is_purged(page, system):
@@ -347,6 +359,7 @@ def test_a_viewer_sees_every_view_and_can_change_nothing(viewer, system):
         ("POST", "messages/queues/mails/purge", {}),
         ("GET", "messages/queues/mails/messages"),
         ("POST", "messages/consumers/billing/reset", {"to": "latest"}),
+        ("POST", "messages/transactions/abort", {"id": "invoicing"}),
     ):
         assert viewer.evaluate(script, list(request)) == 403, request
 

@@ -24,7 +24,7 @@ import pytest
 import zstandard
 from playwright.sync_api import expect
 
-from support import ROOT, Connection, Processes, browser, http, run, wait_for
+from support import ROOT, Connection, Processes, browser, http, kafka_clients, run, wait_for
 from support.jobs import JOB_TIMEOUT, JobsDeployment
 
 pytestmark = [pytest.mark.jobs, pytest.mark.xdist_group("jobs")]
@@ -559,6 +559,25 @@ def test_a_continuous_job_reads_streams_that_are_created_and_deleted(jobs):
     produce_and_count([100], 133)
     assert jobs.rows("SELECT sum(n) AS n FROM moving") == [{"n": 103}]
     jobs.aklight("job", "stop", "moving")
+
+
+def test_queries_and_jobs_read_only_committed_transactions(jobs):
+    jobs.run_only("server1")
+    kafka_clients.create_topic(jobs.cluster, "booked", 1)
+    jobs.sql(create_table("booked", "(n INT)", "CSV", "aklight:///booked"))
+    job = "sql = 'SELECT n FROM new'\nfrom = 'booked'\ninto = 'out/booked'\nformat = 'csv'\nevery = '200ms'"
+    jobs.aklight("job", "run", jobs.write("booked.toml", job))
+    writer = kafka_clients.transactional_producer(jobs.cluster, "booking")
+    kafka_clients.begin(writer, "booked", 1).abort_transaction()
+    kafka_clients.begin(writer, "booked", 10).commit_transaction()
+    kafka_clients.begin(writer, "booked", 100).abort_transaction()
+    kafka_clients.begin(writer, "booked", 1000)
+    assert jobs.rows("SELECT sum(n) AS n FROM booked") == [{"n": 10}]
+    wait_for_job(lambda: jobs.payloads("out/booked") == ["10"], "the job has read the first commit")
+    writer.commit_transaction()
+    assert jobs.rows("SELECT sum(n) AS n FROM booked") == [{"n": 1010}]
+    wait_for_job(lambda: jobs.payloads("out/booked") == ["10", "1000"], "the job has read the second commit")
+    jobs.aklight("job", "stop", "booked")
 
 
 def test_a_query_reads_partitions_that_are_on_other_brokers(jobs):

@@ -234,12 +234,6 @@ def test_a_reader_reaches_the_end_although_compaction_has_removed_the_last_recor
     reader.close()
 
 
-def test_transactions_fail_with_a_fatal_error(single_broker):
-    with pytest.raises(confluent.KafkaException, match="no transactions") as raised:
-        producer(single_broker, {"transactional.id": "t"}).init_transactions(30)
-    assert raised.value.args[0].fatal()
-
-
 def test_kafka_python_writes_and_reads_with_each_compression(cluster):
     servers = {"bootstrap_servers": cluster.kafka_addresses}
     for codec in CODECS:
@@ -473,8 +467,8 @@ def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
         environment = dict(os.environ, TESTS=number, LD_LIBRARY_PATH=f"{root}/src:{root}/src-cpp")
         log = root / f"tests/{number}.log"
         with log.open("w") as file:
-            # The broker supports the requests of Kafka 2.3.
-            command = ["timeout", "300", "./test-runner", "-V", "2.3.0", "-L", "-Q"]
+            # The broker has the groups and the transactions of Kafka 2.5.
+            command = ["timeout", "300", "./test-runner", "-V", "2.5.0", "-L", "-Q"]
             subprocess.run(command, cwd=root / "tests", env=environment, stdout=file, stderr=file)
         # The exit status is useless, because the runner of 2.15 crashes after its last line.
         output = log.read_text(errors="replace")

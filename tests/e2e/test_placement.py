@@ -51,15 +51,6 @@ def send_samples(broker, days=3):
     return query
 
 
-def sasl_settings(cluster):
-    return {
-        "security.protocol": "SASL_PLAINTEXT",
-        "sasl.mechanism": "PLAIN",
-        "sasl.username": "root",
-        "sasl.password": cluster.key,
-    }
-
-
 def replicas_of(broker, stream):
     return [partition["replicas"] for partition in broker.http(f"/streams/{stream}").json()["partitions"]]
 
@@ -78,7 +69,7 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
     for broker in cluster:
         assert (records(broker, "one/+"), query(broker)) == (expected, query(cluster[1]))
         assert len(broker.listing("TOPICS|one/#")) == 4
-    settings = [f"-X{name}={value}" for name, value in sasl_settings(cluster).items()]
+    settings = kafka_clients.login_flags(cluster.key)
     assert len(kafka_clients.kcat(cluster, *settings, "-C", "-t", "one.0", "-e").split()) == 14
     topics = {f"one/mqtt{n}": n for n in range(12)}
     subscriber = mqtt_client(cluster[2], "subscriber", key=cluster.key).subscribe("one/+", 1)
@@ -272,7 +263,10 @@ class Workload:
             wait_for(lambda: send(n), 180, what=f"record {n} of {topic} is acknowledged")
 
     def kafka(self):
-        settings, errors = sasl_settings(self.cluster) | {"enable.idempotence": True, "socket.timeout.ms": 8000}, []
+        settings, errors = (
+            kafka_clients.login(self.cluster.key) | {"enable.idempotence": True, "socket.timeout.ms": 8000},
+            [],
+        )
         producer = kafka_clients.producer(self.cluster, settings)
         for n in self.numbers("kafka"):
             producer.produce("orders", f"{n:01000}", key=str(n), on_delivery=lambda error, _: errors.append(error))

@@ -108,12 +108,7 @@ def test_old_records_and_samples_move_to_s3_and_an_outage_loses_nothing(processe
     old_date = time.strftime("%F", time.gmtime(now_ms / 1000 - 5 * 86_400))
     wait_for(lambda: not list(tmp_path.glob(f"broker*/*/{old_date}*")))
     assert_readable(cluster[2], range(count))
-    login = [
-        "-Xsecurity.protocol=SASL_PLAINTEXT",
-        "-Xsasl.mechanism=PLAIN",
-        "-Xsasl.username=root",
-        f"-Xsasl.password={cluster.key}",
-    ]
+    login = kafka_clients.login_flags(cluster.key)
     assert kafka_clients.kcat(cluster, *login, "-C", "-t", "logs", "-e").split() == [*map(payload, range(count))]
 
     s3.process.kill()

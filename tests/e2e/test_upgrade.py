@@ -195,8 +195,7 @@ class KafkaLoad:
 
     def __init__(self, cluster, key):
         self.cluster, self.sent, self.errors, self.received = cluster, 0, [], []
-        self.settings = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.username": "load"}
-        self.settings |= {"sasl.password": key, "reconnect.backoff.max.ms": 200}
+        self.settings = kafka_clients.login(key) | {"reconnect.backoff.max.ms": 200}
         self.producer = kafka_clients.producer(cluster, self.settings | {"enable.idempotence": True})
         for _ in range(10):
             self.produce()

@@ -1,6 +1,10 @@
-"""A Quix Streams application that counts the events of each key, and sums them in tumbling windows of a minute."""
+"""A Quix Streams application that counts the events of each key, and sums them in tumbling windows of a minute.
+
+Its argument is the processing guarantee: `at-least-once` or `exactly-once`.
+"""
 
 import os
+import sys
 from datetime import timedelta
 
 from quixstreams import Application, State
@@ -15,7 +19,15 @@ connection = ConnectionConfig(
     sasl_username="application",
     sasl_password=os.environ["KEY"],
 )
-app = Application(connection, consumer_group="counter", auto_offset_reset="earliest", commit_interval=1)
+app = Application(
+    connection,
+    consumer_group="counter",
+    auto_offset_reset="earliest",
+    commit_interval=1,
+    processing_guarantee=sys.argv[1],
+    # The default of 45 seconds only delays the successor of a killed instance.
+    consumer_extra_config={"session.timeout.ms": 6000, "heartbeat.interval.ms": 1000},
+)
 config = TopicConfig(num_partitions=2, replication_factor=3)
 events, counts, sums = (app.topic(name, config=config) for name in ("events", "counts", "sums"))
 

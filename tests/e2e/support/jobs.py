@@ -16,7 +16,7 @@ class JobsDeployment:
     def __init__(self, processes, aklight, jobs_program, size=3, auth=False):
         self.processes, self.directory = processes, processes.directory
         self.program, self.jobs_program = aklight, jobs_program
-        self.cluster, self.s3_port = Cluster(processes, aklight, size, auth=auth).start(), free_port()
+        self.cluster, self.s3_port = Cluster(processes, aklight, size, auth=auth, kafka=True).start(), free_port()
         # The servers and workers that run, by name.
         self.running = {}
         self.environment = os.environ | {

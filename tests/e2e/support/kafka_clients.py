@@ -6,8 +6,41 @@ from confluent_kafka import admin
 from support import TIMEOUT, run, wait_for
 
 
+def login(key):
+    """Returns the settings with which librdkafka presents a key."""
+    return {
+        "security.protocol": "SASL_PLAINTEXT",
+        "sasl.mechanism": "PLAIN",
+        "sasl.username": key.partition(".")[0],
+        "sasl.password": key,
+    }
+
+
+def login_flags(key):
+    """Returns the same as flags of kcat."""
+    return [f"-X{name}={value}" for name, value in login(key).items()]
+
+
 def producer(cluster, settings=None):
     return confluent_kafka.Producer({"bootstrap.servers": cluster.kafka_addresses, "log_level": 0} | (settings or {}))
+
+
+def transactional_producer(cluster, transactional_id, settings=None):
+    """Returns an initialized producer, which logs in as `root` by default if the cluster requires authentication."""
+    defaults = (login(cluster.key) if cluster.key else {}) | {"transaction.timeout.ms": 900_000}
+    writer = producer(cluster, defaults | {"transactional.id": transactional_id} | (settings or {}))
+    writer.init_transactions(TIMEOUT)
+    return writer
+
+
+def begin(writer, topic, *values):
+    """Begins a transaction with these values in partition 0, and returns the producer when they are acknowledged."""
+    writer.begin_transaction()
+    errors = []
+    for value in values:
+        writer.produce(topic, str(value), partition=0, on_delivery=lambda error, _: errors.append(error))
+    assert writer.flush(TIMEOUT) == 0 and not any(errors), set(map(str, errors))
+    return writer
 
 
 def consumer(cluster, group, settings=None):
