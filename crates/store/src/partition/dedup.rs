@@ -14,6 +14,7 @@
 //! records of such a producer are in flight, because Raft may refuse one proposal and store the next.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 
 use aklight_common::Offset;
 use aklight_common::record::{ProducerSequence, RecordBatch, RecordBatchBuilder};
@@ -21,10 +22,10 @@ use aklight_common::record::{ProducerSequence, RecordBatch, RecordBatchBuilder};
 use super::append_result::{AppendOutcome, AppendResult};
 use super::sequences::{GAPLESS_SUFFIX, SequenceStatus, SequenceTable};
 
-/// The new sequence numbers in one proposal. For each producer, it maps a sequence number to the index of its record in
-/// the proposal.
+/// The new sequence numbers in one proposal, as runs of consecutive numbers. For each producer, it maps the first number
+/// of a run to the indexes of its records in the proposal.
 #[derive(Debug, Default)]
-pub(super) struct AcceptedSequences(HashMap<Box<str>, BTreeMap<u64, u32>>);
+pub(super) struct AcceptedSequences(HashMap<Box<str>, BTreeMap<u64, Range<u32>>>);
 
 impl AcceptedSequences {
     /// Whether the proposal has a record from a gapless producer.
@@ -33,19 +34,22 @@ impl AcceptedSequences {
     }
 
     fn highest(&self, producer: &str) -> Option<u64> {
-        self.0.get(producer)?.last_key_value().map(|(sequence, _)| *sequence)
+        let (first, indexes) = self.0.get(producer)?.last_key_value()?;
+        Some(first + (indexes.len() as u64 - 1))
     }
 
     fn index_of(&self, sequence: ProducerSequence<'_>) -> Option<u32> {
-        self.0.get(sequence.producer)?.get(&sequence.sequence).copied()
+        let ProducerSequence { producer, sequence } = sequence;
+        let (first, indexes) = self.0.get(producer)?.range(..=sequence).next_back()?;
+        indexes.clone().nth(usize::try_from(sequence - first).ok()?)
     }
 
-    fn add(&mut self, producer_sequence: ProducerSequence<'_>, index: u32) {
-        let ProducerSequence { producer, sequence } = producer_sequence;
+    fn add(&mut self, first: ProducerSequence<'_>, indexes: Range<u32>) {
+        let ProducerSequence { producer, sequence } = first;
         if let Some(sequences) = self.0.get_mut(producer) {
-            sequences.insert(sequence, index);
+            sequences.insert(sequence, indexes);
         } else {
-            self.0.insert(producer.into(), BTreeMap::from([(sequence, index)]));
+            self.0.insert(producer.into(), BTreeMap::from([(sequence, indexes)]));
         }
     }
 }
@@ -99,19 +103,31 @@ pub(super) fn deduplicate(
     let mut accepted = AcceptedSequences::default();
     let mut outcomes = Vec::with_capacity(body.records as usize);
     let mut new = 0;
-    for record in body.records() {
-        // The bytes were encoded by this broker, or checked when they arrived.
-        let record = record.expect("a body that was checked decodes");
-        let duplicate = record.sequence.and_then(|sequence| {
-            check_sequence(sequence, proposal_id, stored, &accepted, in_flight)
-        });
-        outcomes.push(duplicate.unwrap_or_else(|| {
-            if let Some(sequence) = record.sequence {
-                accepted.add(sequence, new);
+    // The bytes were encoded by this broker, or checked when they arrived.
+    let records = body.records().map(|record| record.expect("a body that was checked decodes"));
+    let mut sequences = records.map(|record| record.sequence).peekable();
+    while let Some(sequence) = sequences.next() {
+        let check = |sequence| check_sequence(sequence, proposal_id, stored, &accepted, in_flight);
+        if let Some(outcome) = sequence.and_then(check) {
+            outcomes.push(outcome);
+            continue;
+        }
+        let mut indexes = new..new + 1;
+        if let Some(first) = sequence {
+            let nth = |n: usize| {
+                Some(ProducerSequence { sequence: first.sequence.checked_add(n as u64)?, ..first })
+            };
+            // Above the producer's highest number, the numbers that follow are new too and need no lookup.
+            if sequences.peek() == Some(&nth(1)) && is_highest(first, stored, &accepted, in_flight)
+            {
+                while sequences.next_if(|it| it.is_some() && *it == nth(indexes.len())).is_some() {
+                    indexes.end += 1;
+                }
             }
-            new += 1;
-            RecordOutcome::Proposed { proposal_id, index: new - 1 }
-        }));
+            accepted.add(first, indexes.clone());
+        }
+        new = indexes.end;
+        outcomes.extend(indexes.map(|index| RecordOutcome::Proposed { proposal_id, index }));
     }
     if new == body.records {
         return DedupResult { body: Some(body.clone()), accepted, outcomes: None };
@@ -145,6 +161,18 @@ fn check_sequence(
     }
     let next = expected_sequence_if_gap(sequence, stored, accepted)?;
     Some(RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next)))
+}
+
+/// Whether a sequence number is above all that the leader knows of its producer.
+fn is_highest(
+    ProducerSequence { producer, sequence }: ProducerSequence<'_>,
+    stored: &SequenceTable,
+    accepted: &AcceptedSequences,
+    in_flight: &[(u64, &AcceptedSequences)],
+) -> bool {
+    let proposals = in_flight.iter().map(|(_, accepted)| *accepted).chain([accepted]);
+    let mut known = proposals.map(|it| it.highest(producer)).chain([stored.highest(producer)]);
+    known.all(|highest| highest < Some(sequence))
 }
 
 /// Checks that a `GAPLESS_SUFFIX` producer skips no sequence number. If this record skips one, returns the expected
@@ -286,6 +314,16 @@ mod tests {
             Some(AppendResult::PerRecord(stored.to_vec()))
         );
         assert_eq!(resolve_offsets(&outcomes, |_| None), None);
+    }
+
+    #[test]
+    fn a_duplicate_is_detected_directly_after_a_new_number() {
+        let run = [Some(1), Some(2), Some(3)];
+        assert_eq!(payloads(&check(&[(2, 10)], &[], &run)), b"02");
+        assert_eq!(payloads(&check(&[], &[&[2]], &run)), b"02");
+        assert_eq!(payloads(&check(&[], &[], &[Some(2), Some(1), Some(2), Some(3)])), b"013");
+        let highest = [Some(u64::MAX - 1), Some(u64::MAX), None, Some(u64::MAX)];
+        assert_eq!(payloads(&check(&[], &[], &highest)), b"012");
     }
 
     #[test]

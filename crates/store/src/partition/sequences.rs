@@ -116,9 +116,14 @@ impl ProducerSequences {
 
     /// Adds committed records, in the order of the log. Each one is given as producer, sequence number and offset.
     pub fn store<'a>(&self, records: impl Iterator<Item = (&'a str, u64, Offset)>) {
-        let mut table = self.table.lock();
-        for (producer, sequence, offset) in records {
-            table.store(producer, sequence, offset);
+        let (mut table, mut records) = (self.table.lock(), records.peekable());
+        while let Some((producer, first, offset)) = records.next() {
+            let mut run = SequenceRun { first, offset, len: 1 };
+            while records.next_if(|it| it.0 == producer && run.is_followed_by(it.1, it.2)).is_some()
+            {
+                run.len += 1;
+            }
+            table.store(producer, run);
         }
     }
 
@@ -166,8 +171,8 @@ impl ProducerSequences {
             .collect();
         records.sort_unstable();
         let mut table = SequenceTable::default();
-        for (offset, producer, sequence) in records {
-            table.store(producer, sequence, offset);
+        for (offset, producer, first) in records {
+            table.store(producer, SequenceRun { first, offset, len: 1 });
         }
         for producer in table.producers.values_mut() {
             // Checkpoints of AKLight's first version omit all sequence numbers that are more than `SEQUENCE_WINDOW`
@@ -191,36 +196,40 @@ impl SequenceTable {
     /// producer is unknown and may have been evicted.
     pub fn highest(&self, producer: &str) -> Option<u64> {
         match self.producers.get(producer) {
-            Some(entry) => Some(entry.runs.back().map_or(entry.evicted_upto, SequenceRun::last)),
+            Some(producer) => Some(producer.highest()),
             None => (self.producers.len() < PRODUCERS_MAX).then_some(0),
         }
     }
 
-    fn store(&mut self, id: &str, sequence: u64, offset: Offset) {
+    fn store(&mut self, id: &str, run: SequenceRun) {
         let Some(producer) = self.producers.get_mut(id) else {
-            return self.insert_producer(id.into(), sequence, offset);
+            return self.insert_producer(id.into(), run);
         };
+        // Below the highest number, a run can overlap those that are stored.
+        if run.len > 1 && run.first <= producer.highest() {
+            let records = (0..run.len).filter_map(|index| run.without(index));
+            return records.for_each(|rest| self.store(id, SequenceRun { len: 1, ..rest }));
+        }
         // No leader accepts a record whose sequence number is already stored or is too old to check. If the log holds
         // such a record anyway, every replica of the partition ignores its sequence number.
-        if producer.lookup(sequence) != SequenceStatus::New {
+        if producer.lookup(run.first) != SequenceStatus::New {
             return;
         }
         if let Some(id) = self.by_newest.remove(&producer.newest) {
-            self.by_newest.insert(offset, id);
+            self.by_newest.insert(run.last_offset(), id);
         }
         self.runs -= producer.runs.len();
-        producer.store(sequence, offset);
-        producer.evict(usize::MAX);
+        producer.store(run);
         self.runs += producer.runs.len();
         self.enforce_run_limit();
     }
 
-    fn insert_producer(&mut self, id: Arc<str>, sequence: u64, offset: Offset) {
+    fn insert_producer(&mut self, id: Arc<str>, run: SequenceRun) {
         let mut producer = ProducerState::default();
-        producer.store(sequence, offset);
+        producer.store(run);
         self.runs += 1;
         self.producers.insert(id.clone(), producer);
-        self.by_newest.insert(offset, id);
+        self.by_newest.insert(run.last_offset(), id);
         while self.producers.len() > PRODUCERS_MAX {
             let Some((_, oldest)) = self.by_newest.pop_first() else { break };
             self.runs -= self.producers.remove(&oldest).map_or(0, |oldest| oldest.runs.len());
@@ -247,6 +256,10 @@ impl SequenceTable {
 }
 
 impl ProducerState {
+    fn highest(&self) -> u64 {
+        self.runs.back().map_or(self.evicted_upto, SequenceRun::last)
+    }
+
     fn lookup(&self, sequence: u64) -> SequenceStatus {
         if sequence <= self.evicted_upto {
             return SequenceStatus::Evicted(self.evicted_upto);
@@ -266,15 +279,15 @@ impl ProducerState {
         }
     }
 
-    /// Adds the sequence number of a new record. `offset` must be higher than all offsets that were added before.
-    fn store(&mut self, sequence: u64, offset: Offset) {
-        (self.newest, self.stored) = (offset, self.stored + 1);
-        let position = self.runs_up_to(sequence);
-        let before = position.checked_sub(1).and_then(|index| self.runs.get_mut(index));
-        match before {
-            Some(run) if run.is_followed_by(sequence, offset) => run.len += 1,
-            _ => self.runs.insert(position, SequenceRun { first: sequence, offset, len: 1 }),
+    /// Adds the sequence numbers of new records. Their offsets must be higher than all offsets that were added before.
+    fn store(&mut self, run: SequenceRun) {
+        (self.newest, self.stored) = (run.last_offset(), self.stored + run.len);
+        let position = self.runs_up_to(run.first);
+        match position.checked_sub(1).and_then(|index| self.runs.get_mut(index)) {
+            Some(before) if before.is_followed_by(run.first, run.offset) => before.len += run.len,
+            _ => self.runs.insert(position, run),
         }
+        self.evict(usize::MAX);
     }
 
     /// Evicts the lowest sequence numbers until at most [`SEQUENCE_WINDOW`] numbers are left, in at most `runs_max`
@@ -307,6 +320,10 @@ impl SequenceRun {
         self.first + (self.len - 1)
     }
 
+    const fn last_offset(&self) -> Offset {
+        Offset(self.offset.0 + (self.len - 1))
+    }
+
     /// Returns the offset of the record with this sequence number, or `None` if `sequence` is beyond the end
     /// of the run. `sequence` must not be lower than the run's first number.
     fn offset_of(&self, sequence: u64) -> Option<Offset> {
@@ -314,10 +331,9 @@ impl SequenceRun {
         (index < self.len).then(|| Offset(self.offset.0 + index))
     }
 
-    /// Whether a record with this `sequence` and `offset` comes directly after this run of consecutive records. Neither
-    /// value may lie before the start of the run.
+    /// Whether a record with this `sequence` and `offset` comes directly after this run of consecutive records.
     fn is_followed_by(&self, sequence: u64, offset: Offset) -> bool {
-        sequence - self.first == self.len && offset.0 - self.offset.0 == self.len
+        self.last().checked_add(1) == Some(sequence) && self.offset.0 + self.len == offset.0
     }
 
     /// Returns this run of consecutive sequence numbers without the first `len` of them, or `None` if none is left.
@@ -502,6 +518,14 @@ mod tests {
             sent.restore(first.save(Offset(start as u64)));
             apply(&sent, &records, start);
             prop_assert_eq!(sent.save(END), full.save(END));
+        }
+
+        #[test]
+        fn the_table_does_not_depend_on_how_records_are_batched(records in records()) {
+            let (batched, single) = (ProducerSequences::default(), ProducerSequences::default());
+            apply(&batched, &records, 0);
+            (0..records.len()).for_each(|index| apply(&single, &records[..=index], index));
+            prop_assert_eq!(batched.save(END), single.save(END));
         }
 
         /// Compares `ProducerSequences` with a simple model: a hash map with one entry for each sequence number.
