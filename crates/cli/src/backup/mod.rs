@@ -264,7 +264,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             out,
             "A backup holds no {SECRET_FILE}. If the broker had one, put your copy back before the start. With \
              a new secret, passwords stay valid, but every client needs its key (`aklight keys show`) and the \
-             certificate (`aklight secret ca`) again."
+             certificate (`aklight secret ca`) again, and the secrets of stored channels must be entered again."
         )?;
     }
     if !restored_access.is_empty() {

@@ -141,7 +141,7 @@ impl Stream {
     pub(super) fn check_settings(&self, settings: &StreamSettings) -> Result<(), StoreError> {
         let lags = settings.compaction_lag_ms_min.zip(settings.compaction_lag_ms_max);
         if self.is_default() {
-            let text = "the stream default has a replica on every broker, and the settings of each broker: change --retention and --retention-size";
+            let text = "the stream default has a replica on every broker, and only its retention can be changed: use `aklight retention set`, or --retention and --retention-size of each broker";
             Err(StoreError::Refused(text.to_owned()))
         } else if self.is_built_in() && settings.cleanup != CleanupPolicy::Delete {
             let text = format!("the cleanup policy of the stream {} cannot be changed", self.name);
