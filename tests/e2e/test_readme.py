@@ -309,6 +309,12 @@ class TestDailyUse:
         assert temperature == "21.5"
         assert re.match(r"metrics/docker/[^/]+/cpu \{", sample)
 
+    def test_a_kafka_transaction_is_committed(self, server):
+        kcat = "kcat -b 127.0.0.1:9092 -t garden.ledger -X security.protocol=SASL_PLAINTEXT -X sasl.mechanism=PLAIN"
+        kcat += ' -X sasl.username=garden -X sasl.password="$KEY"'
+        server.run(f"printf 'debit\\ncredit\\n' | {kcat} -P -p 0 -X transactional.id=bookkeeper")
+        assert server.run(f"{kcat} -C -e -q").splitlines() == ["debit", "credit"]
+
     def test_a_second_host_reports_and_loopback_stays_published(
         self, readme, server, new_shell, context, host_address, compose
     ):

@@ -248,6 +248,19 @@ def test_commands_that_an_open_transaction_would_undo_are_refused(start_cluster)
         cluster.admin(*command.split())
 
 
+def test_an_open_transaction_in_one_partition_keeps_the_records_of_all_from_deletion(start_cluster):
+    cluster = start_cluster(1, auth=True, kafka=True)
+    create_topic(cluster, "orders", 2)
+    writer = begin(transactional_producer(cluster, "app"), "orders", "kept")
+    writer.produce("orders", "kept", partition=1)
+    writer.commit_transaction(TIMEOUT)
+    writer.begin_transaction()
+    writer.produce("orders", "open", partition=1)
+    assert writer.flush(TIMEOUT) == 0
+    assert "open transaction" in cluster.admin("stream", "delete-records", "orders", "--yes", fails=True)
+    assert payloads(cluster[1], "orders") == ["kept", "kept"]
+
+
 def test_an_open_transaction_does_not_take_the_disk_from_other_streams(processes, aklight):
     cluster = Cluster(processes, aklight, 1, "--compression=none", auth=True, kafka=True)
     broker, record = cluster[1], random.randbytes(250_000).hex()
@@ -376,6 +389,27 @@ def test_the_position_of_a_consumer_passes_aborted_records_at_the_end(start_clus
     assert kafka_clients.consume(reader, 1)[0].value() == b"1"
     wait_for(lambda: reader.poll(0.1) is None and reader.position([partition])[0].offset == 3)
     reader.close()
+
+
+def test_a_transaction_commits_the_offsets_of_a_pattern(start_cluster):
+    cluster = start_cluster(1, auth=True, kafka=True)
+    writer, settings = transactional_producer(cluster, "app"), kafka_clients.login(cluster.key)
+    assert cluster[1].request("PRODUCE|sensors/a||21").startswith("ACK")
+
+    def process_next(finish):
+        reader = kafka_clients.consumer(cluster, "g", settings | {"enable.auto.commit": False})
+        reader.subscribe(["sensors._all_"])
+        [record] = kafka_clients.consume(reader, 1)
+        offset = TopicPartition(record.topic(), record.partition(), record.offset() + 1)
+        writer.begin_transaction()
+        writer.send_offsets_to_transaction([offset], reader.consumer_group_metadata())
+        finish(TIMEOUT)
+        reader.close()
+        return record.value()
+
+    assert process_next(writer.abort_transaction) == process_next(writer.commit_transaction) == b"21"
+    assert cluster[1].request("PRODUCE|sensors/a||22").startswith("ACK")
+    assert process_next(writer.commit_transaction) == b"22"
 
 
 def test_kafka_python_and_aiokafka_commit_abort_and_read_committed_records(start_cluster):

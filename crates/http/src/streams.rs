@@ -187,19 +187,7 @@ pub(crate) async fn delete_records(
     request: Request,
 ) -> Result<Json<StreamView>, Problem> {
     check_no_body(request).await?;
-    let ids = match partition {
-        Some(id) => vec![id],
-        None => {
-            let mut partitions = store.stream(&name).await?.partitions;
-            // The partition with the lowest high watermark comes first. If it has the offset `before`, all have. So an
-            // invalid request is refused before any record is deleted.
-            partitions.sort_by_key(|partition| partition.end);
-            partitions.iter().map(|partition| partition.id).collect()
-        }
-    };
-    for id in ids {
-        store.delete_records(&name, PartitionId(id), before.map(Offset)).await?;
-    }
+    store.delete_records(&name, partition.map(PartitionId), before.map(Offset)).await?;
     Ok(Json(store.stream(&name).await?))
 }
 

@@ -288,7 +288,9 @@ async fn delete_before(
         offset @ 0.. => Some(Offset(offset.cast_unsigned())),
         _ => return Err(KafkaError::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset")),
     };
-    Ok(Box::pin(client.handle.delete_records(stream, id, before)).await?)
+    Box::pin(client.handle.delete_records(stream, Some(id), before)).await?;
+    let deleted = || KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, "the topic was deleted");
+    Ok(client.handle.partition(id).ok_or_else(deleted)?.start)
 }
 
 /// Handles AlterConfigs and IncrementalAlterConfigs.

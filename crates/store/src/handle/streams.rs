@@ -379,46 +379,57 @@ impl StoreHandle {
         if validate_only { Ok(()) } else { control::wait_until_writable(&self.store, stream).await }
     }
 
-    /// Deletes the records of a stream's partition before an offset, or all of them. Returns the new log start offset.
+    /// Deletes the records of a stream before an offset, or all of them, in one partition or in each.
     ///
     /// # Errors
     /// `OutOfRange` if the offset is beyond the end. `Refused` if the stream is built in or only compacted, or an open transaction may have one of the records.
-    /// `NoPartition` if the partition is not one of the stream. Otherwise as for [`Self::alter_stream`].
+    /// `NoPartition` if the partition is not one of the stream. Nothing is deleted in these cases. Otherwise as for [`Self::alter_stream`].
     pub async fn delete_records(
         &self,
         name: &str,
+        partition: Option<PartitionId>,
+        before: Option<Offset>,
+    ) -> Result<(), StoreError> {
+        let stream = self.find_own_stream(name, "delete records of").await?;
+        let ids = match partition {
+            None => stream.partitions().collect(),
+            Some(id) if stream.range_of(id).is_some() => vec![id],
+            Some(id) => {
+                let text = format!("the stream {name} has no partition {id}");
+                return Err(StoreError::NoPartition(text));
+            }
+        };
+        self.catch_up(ReadScope::Partitions(&ids)).await?;
+        let offsets = ids.iter().map(|id| self.new_start_offset(*id, before));
+        for (id, before) in ids.iter().zip(offsets.collect::<Result<Vec<_>, _>>()?) {
+            self.change_stream(
+                StreamChange::DeleteRecords { partition: id.0, before: before.0 },
+                &format!("delete the records of partition {id} before offset {before}"),
+                before <= self.store.partitions.streams().deleted_before(*id),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the records of a partition before an offset, or all of them, can be deleted. Returns the offset.
+    fn new_start_offset(
+        &self,
         id: PartitionId,
         before: Option<Offset>,
     ) -> Result<Offset, StoreError> {
-        let stream = self.find_own_stream(name, "delete records of").await?;
-        if stream.range_of(id).is_none() {
-            return Err(StoreError::NoPartition(format!(
-                "the stream {name} has no partition {id}"
-            )));
-        }
-        self.catch_up(ReadScope::Partitions(&[id])).await?;
-        let partition = self.store.partitions.find(id)?;
-        let end = partition.end();
+        let end = self.store.partitions.find(id)?.end();
         if before.is_none_or(|before| before > end) && self.has_open_transaction(id) {
             return Err(StoreError::Refused(format!(
                 "partition {id} has an open transaction, so only its records before offset {end} can be deleted: wait for it, or use `aklight transactions abort`"
             )));
         }
-        let before = before.unwrap_or(end);
-        if before > end {
-            return Err(StoreError::OutOfRange(format!(
+        match before.unwrap_or(end) {
+            before if before > end => Err(StoreError::OutOfRange(format!(
                 "partition {id} has no offset {before}: the next to be written is {end}"
-            )));
+            ))),
+            before => Ok(before),
         }
-        let change = StreamChange::DeleteRecords { partition: id.0, before: before.0 };
-        let is_done = before <= self.store.partitions.streams().deleted_before(id);
-        self.change_stream(
-            change,
-            &format!("delete the records of partition {id} before offset {before}"),
-            is_done,
-        )
-        .await?;
-        Ok(partition.start_offset())
     }
 
     /// Deletes a stream with its records. Its topics then belong to the stream with the next most specific claim.

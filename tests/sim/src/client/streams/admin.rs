@@ -57,7 +57,7 @@ impl StreamRequest {
             }
             Self::AddPartitions { total } => store.add_partitions(&name, total, false).await,
             Self::DeleteRecords { partition, before } => {
-                store.delete_records(&name, partition, Some(before)).await.map(drop)
+                store.delete_records(&name, Some(partition), Some(before)).await
             }
             Self::Delete => store.delete_stream(&name).await,
         }
