@@ -38,7 +38,7 @@ impl<'a> RecordAttributes<'a> {
     pub const NONE: Self = Self(&[]);
 
     /// Reads the encoded attributes of a record. Returns `None` if the bytes are not valid.
-    #[cold]
+    #[inline(never)]
     pub(super) fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut rest = BodyReader(bytes);
         let flags = rest.byte()?;
@@ -100,9 +100,8 @@ impl<'a> RecordAttributes<'a> {
     pub fn with_branch(self, branch: u64, buffer: &mut Vec<u8>) -> RecordAttributes<'_> {
         buffer.clear();
         buffer.push(self.flags() | HAS_BRANCH);
-        if let Some(time_ms) = self.timestamp_ms() {
-            put_varint(buffer, time_ms.cast_unsigned());
-        }
+        let timestamp = self.0.get(1..self.0.len() - self.after_timestamp().len());
+        buffer.extend_from_slice(timestamp.unwrap_or_default());
         put_varint(buffer, branch);
         buffer.extend_from_slice(self.header_bytes());
         RecordAttributes(buffer)

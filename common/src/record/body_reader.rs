@@ -41,20 +41,41 @@ impl<'a> BodyReader<'a> {
         }
     }
 
+    /// Reads the rest of a varint. Every record of Kafka has a long one, its timestamp, and most have a sequence number.
     #[inline(never)]
     fn long_varint(&mut self, first: u8) -> Option<u64> {
-        let mut value = u64::from(first & 0x7f);
-        for shift in (7..64).step_by(7) {
-            let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7f);
-            if shift == 63 && bits > 1 {
-                return None;
-            }
-            value |= bits << shift;
-            if byte & 0x80 == 0 {
-                return Some(value);
+        let (mut value, bytes) = (u64::from(first & 0x7f), self.0);
+        // The number of rounds is constant, so that the compiler unrolls the loop.
+        for index in 0..9 {
+            let byte = *bytes.get(index)?;
+            value |= u64::from(byte & 0x7f) << (7 * (index + 1));
+            if byte < 0x80 {
+                self.0 = &bytes[index + 1..];
+                // The tenth byte holds only bit 63.
+                return (index < 8 || byte <= 1).then_some(value);
             }
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::varint::put_varint;
+
+    #[test]
+    fn varints_of_every_length_are_read_and_invalid_ones_refused() {
+        for value in (0..64).flat_map(|bit| [1 << bit, u64::MAX >> bit]) {
+            let mut bytes = Vec::new();
+            put_varint(&mut bytes, value);
+            assert_eq!(BodyReader(&bytes[..bytes.len() - 1]).varint(), None);
+            bytes.push(0xff);
+            let mut reader = BodyReader(&bytes);
+            assert_eq!((reader.varint(), reader.0), (Some(value), &[0xff][..]));
+        }
+        for tail in [&[2][..], &[0x81, 0]] {
+            assert_eq!(BodyReader(&[&[0x80; 9][..], tail].concat()).varint(), None);
+        }
     }
 }

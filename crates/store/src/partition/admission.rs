@@ -12,7 +12,7 @@ use aklight_common::record::Record;
 use tokio::sync::watch;
 
 use super::append_result::ProduceError;
-use super::pending_batch::{BatchWaiter, PendingBatch};
+use super::pending_batch::{BatchWaiter, PendingBatch, checked_records};
 use super::retained::RETAIN_HEADER;
 use super::sequences::{ProducerSequences, SequenceStatus};
 use super::state_machine::AppliedState;
@@ -160,10 +160,9 @@ fn refuse_ended_transactions(
     batch: PendingBatch,
     marker: &TransactionMarker,
 ) -> Option<PendingBatch> {
-    let is_accepted =
-        |record: Record<'_>| record.attributes.branch().is_none_or(|it| !marker.has_ended(it));
-    let accepted: Vec<_> =
-        batch.body.records().map(|record| record.is_ok_and(is_accepted)).collect();
+    let accepted: Vec<_> = checked_records(&batch.body)
+        .map(|record| record.attributes.branch().is_none_or(|it| !marker.has_ended(it)))
+        .collect();
     batch.retain(
         |waiter| accepts_all(&accepted, waiter),
         |_| ProduceError::NotStored("the transaction has ended".to_owned()),

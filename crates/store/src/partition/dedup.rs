@@ -20,6 +20,7 @@ use aklight_common::Offset;
 use aklight_common::record::{ProducerSequence, RecordBatch, RecordBatchBuilder};
 
 use super::append_result::{AppendOutcome, AppendResult};
+use super::pending_batch::checked_records;
 use super::sequences::{GAPLESS_SUFFIX, SequenceStatus, SequenceTable};
 
 /// The new sequence numbers in one proposal, as runs of consecutive numbers. For each producer, it maps the first number
@@ -103,9 +104,7 @@ pub(super) fn deduplicate(
     let mut accepted = AcceptedSequences::default();
     let mut outcomes = Vec::with_capacity(body.records as usize);
     let mut new = 0;
-    // The bytes were encoded by this broker, or checked when they arrived.
-    let records = body.records().map(|record| record.expect("a body that was checked decodes"));
-    let mut sequences = records.map(|record| record.sequence).peekable();
+    let mut sequences = checked_records(body).map(|record| record.sequence).peekable();
     while let Some(sequence) = sequences.next() {
         let check = |sequence| check_sequence(sequence, proposal_id, stored, &accepted, in_flight);
         if let Some(outcome) = sequence.and_then(check) {

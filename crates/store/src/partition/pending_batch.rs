@@ -167,7 +167,7 @@ impl PendingBatch {
         for batch in batches {
             let first = builder.body.records();
             let RecordBatch { first_time_us, last_time_us, .. } = batch.body;
-            batch.records().for_each(|record| {
+            checked_records(&batch.body).for_each(|record| {
                 let time_us = next_us + (record.time_us - first_time_us);
                 builder.push(RawRecord { time_us, ..record });
             });
@@ -207,7 +207,8 @@ impl PendingBatch {
         let mut waiters = Vec::with_capacity(retained.len());
         for entry in retained {
             let first = builder.body.records();
-            let records = self.records().skip(entry.first as usize).take(entry.records as usize);
+            let records =
+                checked_records(&self.body).skip(entry.first as usize).take(entry.records as usize);
             records.for_each(|record| builder.push(record));
             waiters.push(BatchWaiter { first, ..entry });
         }
@@ -237,13 +238,13 @@ impl PendingBatch {
             waiter.notify(Err(error.clone()));
         }
     }
+}
 
-    fn records(&self) -> impl Iterator<Item = RawRecord<'_, &[u8]>> {
-        let mut records = self.body.raw_records();
-        // Decoding cannot fail, because this broker either encoded the body itself or checked it on arrival.
-        std::iter::from_fn(move || records.next(Some))
-            .map(|record| record.expect("a body that was checked decodes"))
-    }
+/// Returns the records of a body that this broker has encoded itself, or has checked on arrival.
+pub(super) fn checked_records(body: &RecordBatch) -> impl Iterator<Item = RawRecord<'_, &[u8]>> {
+    let mut records = body.raw_records();
+    std::iter::from_fn(move || records.next(Some))
+        .map(|record| record.expect("a body that was checked decodes"))
 }
 
 impl BatchWaiter {
@@ -315,7 +316,9 @@ mod tests {
     }
 
     fn payloads(batch: &PendingBatch) -> Vec<String> {
-        batch.records().map(|r| String::from_utf8_lossy(r.payload).into_owned()).collect()
+        checked_records(&batch.body)
+            .map(|r| String::from_utf8_lossy(r.payload).into_owned())
+            .collect()
     }
 
     #[test]
@@ -325,7 +328,7 @@ mod tests {
         let (second, mut second_receiver) = batch(&["b", "2", "c"], 50, now);
         let merged = PendingBatch::merge(vec![first, second]).expect("joined");
         assert_eq!((payloads(&merged).concat(), merged.sequenced), ("a1b2c".to_owned(), 2));
-        let times: Vec<_> = merged.records().map(|record| record.time_us).collect();
+        let times: Vec<_> = checked_records(&merged.body).map(|record| record.time_us).collect();
         assert_eq!(times, [100, 101, 102, 103, 104]);
         merged.complete(&AppendResult::Contiguous(Offset(10)));
         assert_eq!(first_receiver.try_recv(), Ok(Ok(AppendResult::Contiguous(Offset(10)))));
