@@ -26,7 +26,7 @@ use aklight_mqtt as mqtt;
 use aklight_mqtt::{MqttConfig, MqttServer};
 use aklight_net::client_listener::ClientListener;
 use aklight_net::tls::{CertificateError, CertificateReloader, MaybeTlsAcceptor};
-use aklight_net::{ClientLimits, host_of, malloc_trim};
+use aklight_net::{ClientLimits, host_of, malloc};
 use aklight_store::events::EventLog;
 use aklight_store::transport::{NoPeers, PeerTransport};
 use aklight_store::{
@@ -245,7 +245,7 @@ impl Broker {
         );
         events.info("start", text);
         auth_mode.log_login_link(&ui_url, clock.wall_ms() / 1000);
-        let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc_trim::trim_periodically()));
+        let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc::trim_periodically()));
         let _background = [reload_task, trim_task]
             .into_iter()
             .chain(self_scrape.map(AbortOnDropHandle::new))

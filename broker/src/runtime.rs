@@ -21,6 +21,8 @@ const WAKE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub fn start() -> io::Result<Runtime> {
     let threads = available_parallelism().map_or(2, |cores| cores.get().max(2));
+    // The main thread and the workers allocate first, so each gets an arena of its own.
+    aklight_net::malloc::limit_arenas(threads + 1);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let handle = runtime.handle().clone();

@@ -4,12 +4,14 @@ import asyncio
 import collections
 import itertools
 import json
+import os
 import random
 import re
 import shutil
 import signal
 import sys
 import time
+from pathlib import Path
 
 import aiokafka
 import kafka
@@ -389,6 +391,16 @@ def test_the_position_of_a_consumer_passes_aborted_records_at_the_end(start_clus
     assert kafka_clients.consume(reader, 1)[0].value() == b"1"
     wait_for(lambda: reader.poll(0.1) is None and reader.position([partition])[0].offset == 3)
     reader.close()
+
+
+def test_the_threads_of_a_broker_share_few_arenas_of_the_allocator(start_cluster):
+    """Each arena keeps the free memory of the checkpoints that it was used for, so more arenas take more memory."""
+    cluster = start_cluster(1, kafka=True)
+    begin(transactional_producer(cluster, "app"), "orders", 1).commit_transaction(TIMEOUT)
+    # Each arena of glibc but the first is an anonymous mapping at a multiple of 64 MiB, followed by reserved space.
+    maps = Path(f"/proc/{cluster[1].process.pid}/maps").read_text()
+    arenas = re.findall(r"(?m)^\w+[048c]000000-\w+ rw-p .*\n\w+-\w+[048c]000000 ---p", maps)
+    assert 1 <= len(arenas) <= max(2, os.cpu_count())
 
 
 def test_a_transaction_commits_the_offsets_of_a_pattern(start_cluster):

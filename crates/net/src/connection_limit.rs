@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-use crate::malloc_trim;
+use crate::malloc;
 
 /// The maximum number of evicted connections that have not ended yet. Each of them still has an open socket.
 const CLOSING_MAX: usize = 64;
@@ -316,7 +316,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         if let Some((limiter, id)) = &self.owner {
-            malloc_trim::record_connection_closed();
+            malloc::record_connection_closed();
             let mut state = limiter.state.lock();
             if state.connections.remove(id).is_none() && self.connection.evicted.is_cancelled() {
                 state.closing -= 1;

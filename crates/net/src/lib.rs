@@ -7,15 +7,15 @@
 //! - [`framed`] reads and writes the length-prefixed frames of Kafka and MQTT. [`socket_writer`] distinguishes a client
 //!   that reads slowly from one that has stopped.
 //! - [`fanout_cache`] encodes a record once for all of its subscribers.
-//! - [`response_budget`] bounds the memory of unread responses. [`malloc_trim`] returns the memory of closed
-//!   connections to the system.
+//! - [`response_budget`] bounds the memory of unread responses. [`malloc`] limits the free memory that the allocator
+//!   keeps.
 
 pub mod accept;
 pub mod client_listener;
 pub mod connection_limit;
 pub mod fanout_cache;
 pub mod framed;
-pub mod malloc_trim;
+pub mod malloc;
 pub mod response_budget;
 pub mod socket_writer;
 pub mod tls;

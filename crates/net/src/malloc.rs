@@ -1,6 +1,6 @@
-//! Returns unused memory to the system after connections have closed.
+//! Limits the free memory that glibc's allocator keeps.
 //!
-//! glibc's allocator keeps freed memory, unless it lies at the end of a heap. In one measurement, a
+//! The allocator keeps freed memory, unless it lies at the end of a heap. In one measurement, a
 //! broker held six times the memory that it needed after 15,500 connections (`docs/operations/scaling.md`). The broker
 //! therefore asks the allocator to return whole pages a few seconds after connections have closed. This takes
 //! less than a millisecond when there is little to return. It takes longer while thousands of connections
@@ -20,6 +20,24 @@ const CHURN_THRESHOLD: u64 = 256;
 
 /// The number of connections of all kinds that have ended.
 static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+
+/// Limits the number of the allocator's arenas, unless `MALLOC_ARENA_MAX` does. Call this before threads are started.
+///
+/// By default there are up to eight arenas for each core (`M_ARENA_MAX` in mallopt(3)). Checkpoints and compaction run
+/// on changing threads, and each arena keeps the free memory of the largest job that has used it. With 16 arenas, a
+/// broker that used 22 MiB held 96 MiB (`docs/benchmarks/README.md`).
+#[cfg(target_env = "gnu")]
+pub fn limit_arenas(count: usize) {
+    if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
+        let count = count.try_into().unwrap_or(i32::MAX);
+        // SAFETY: `mallopt` takes two numbers, and this parameter affects only the creation of further arenas.
+        unsafe { nix::libc::mallopt(nix::libc::M_ARENA_MAX, count) };
+    }
+}
+
+/// Does nothing, because only glibc has arenas.
+#[cfg(not(target_env = "gnu"))]
+pub const fn limit_arenas(_: usize) {}
 
 /// Counts a connection that has ended.
 pub(crate) fn record_connection_closed() {
