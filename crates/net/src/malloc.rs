@@ -4,7 +4,7 @@
 //! broker held six times the memory that it needed after 15,500 connections (`docs/operations/scaling.md`). The broker
 //! therefore asks the allocator to return whole pages a few seconds after connections have closed. This takes
 //! less than a millisecond when there is little to return. It takes longer while thousands of connections
-//! are opened and closed, so the broker postpones it during such periods.
+//! are opened and closed, so the broker does it less often during such periods.
 //!
 //! Other allocators are not handled here, because they return memory by themselves.
 
@@ -17,6 +17,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// If at least this many connections end within one interval (`CHECK_INTERVAL`), the broker postpones returning unused
 /// memory to the system. Returning memory is slow while many connections are opened and closed.
 const CHURN_THRESHOLD: u64 = 256;
+
+/// How many times in a row that is postponed. A flood of connections need not end, and fragments the heap meanwhile.
+const POSTPONEMENTS_MAX: u32 = 5;
 
 /// The number of connections of all kinds that have ended.
 static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
@@ -46,14 +49,16 @@ pub(crate) fn record_connection_closed() {
 
 /// Returns unused memory to the system after connections have closed. Runs forever.
 pub async fn trim_periodically() {
-    let (mut previous, mut trimmed) = (0, 0);
+    let (mut previous, mut trimmed, mut postponements) = (0, 0, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let closed = CLOSED_CONNECTIONS.load(Ordering::Relaxed);
-        if closed != trimmed && closed - previous < CHURN_THRESHOLD {
+        if closed - previous >= CHURN_THRESHOLD && postponements < POSTPONEMENTS_MAX {
+            postponements += 1;
+        } else if closed != trimmed {
             // Runs on a blocking thread, so that other tasks can continue. Nothing can be done about a failure.
             let _ = tokio::task::spawn_blocking(trim).await;
-            trimmed = closed;
+            (trimmed, postponements) = (closed, 0);
         }
         previous = closed;
     }
