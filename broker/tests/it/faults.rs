@@ -118,7 +118,8 @@ fn five_thousand_connections_leave_the_broker_serving() {
     });
     assert_eq!(first.request("PING|2"), "PONG|2");
     drop(sockets);
-    assert!(first.request("PRODUCE|t|k|v").starts_with("ACK|t|0|"));
+    let response = first.request("PRODUCE|t|k|v");
+    assert!(response.starts_with("ACK|t|0|"), "{response}");
 }
 
 #[test]
