@@ -30,6 +30,7 @@ static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 /// on changing threads, and each arena keeps the free memory of the largest job that has used it. With 16 arenas, a
 /// broker that used 22 MiB held 96 MiB (`docs/benchmarks/README.md`).
 #[cfg(target_env = "gnu")]
+#[expect(clippy::disallowed_methods, reason = "the variable is glibc's, and no setting of AKLight")]
 pub fn limit_arenas(count: usize) {
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
         let count = count.try_into().unwrap_or(i32::MAX);
