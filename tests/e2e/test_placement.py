@@ -150,14 +150,18 @@ def test_the_limit_on_replicas_applies_to_each_broker(processes, aklight):
 
 @pytest.mark.exclusive
 def test_more_partitions_than_may_campaign_at_once_get_a_new_leader(processes, aklight):
-    cluster = Cluster(processes, aklight, 3).start()
-    # Each survivor may campaign in 32 of the 80 partitions that lose their leader.
-    create_stream(cluster, "wide", "--partitions=240")
+    cluster, streams = Cluster(processes, aklight, 3).start(), []
 
     def leaders():
-        return collections.Counter(it["leader"] for it in cluster[1].http("/streams/wide").json()["partitions"])
+        views = [cluster[1].http(f"/streams/{name}").json() for name in streams]
+        return collections.Counter(it["leader"] for view in views for it in view["partitions"])
 
-    wait_for(lambda: leaders() == {1: 80, 2: 80, 3: 80}, what="the preferred brokers lead")
+    # The streams are created in turn: in a debug build, the heartbeats of 240 new partitions take more than two cores.
+    while len(streams) < 8:
+        streams.append(f"s{len(streams)}")
+        create_stream(cluster, streams[-1], "--partitions=30")
+        wait_for(lambda: leaders() == dict.fromkeys((1, 2, 3), 10 * len(streams)), what="the preferred brokers lead")
+    # Each survivor may campaign in 32 of the 80 partitions that lose their leader.
     cluster[3].kill()
     wait_for(lambda: set(leaders()) == {1, 2}, what="all partitions have a live leader")
 
