@@ -9,6 +9,8 @@ import random
 import re
 import shutil
 import signal
+import socket
+import struct
 import sys
 import time
 from pathlib import Path
@@ -20,6 +22,7 @@ from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
 
 from support import ROOT, TIMEOUT, Cluster, kafka_clients, run, wait_for
 from support.kafka_clients import begin, transactional_producer
+from support.namespaces import NamespaceNetwork
 
 PARTITIONS, ACCOUNTS = 4, 40
 TRANSFERS_PER_SECOND = 100
@@ -378,6 +381,41 @@ def test_open_and_aborted_transactions_stay_invisible_through_tiering_and_a_move
     cluster.admin("transactions", "abort", "holder", "--yes")
     wait_for(lambda: partition()["remote_bytes"] > uploaded + 1_000_000, what="the rest is uploaded")
     assert payloads(broker, "logs") == expected and read_with_kcat(cluster, "logs") == expected
+
+
+def is_coordinator(broker):
+    """Sends DescribeGroups to one broker. A library would send it only to the coordinator."""
+    token = f"\0root\0{broker.cluster.key}".encode()
+    sasl_handshake, sasl_authenticate = (17, 1, b"\0\5PLAIN"), (36, 0, struct.pack(">i", len(token)) + token)
+    describe_groups = (15, 0, struct.pack(">ih1s", 1, 1, b"g"))
+    with socket.create_connection((broker.host, broker.kafka_port), TIMEOUT) as connection:
+        responses = connection.makefile("rb")
+        for key, version, body in (sasl_handshake, sasl_authenticate, describe_groups):
+            connection.sendall(struct.pack(">ihhih", 10 + len(body), key, version, 0, 0) + body)
+            response = responses.read(int.from_bytes(responses.read(4)))
+    _correlation_id, _groups, error_code = struct.unpack_from(">iih", response)
+    return error_code == 0
+
+
+def test_brokers_that_cannot_reach_each_other_agree_on_one_coordinator(processes, aklight):
+    with NamespaceNetwork() as network:
+        cluster = Cluster(processes, aklight, 3, auth=True, network=network)
+        cluster[1].start()
+        cluster.has_kafka = True
+        others = [cluster[2], cluster[3]]
+        for broker in others:
+            broker.start()
+        cluster.wait_until_ready()
+        # The leader of the metadata would coordinate, but it has no Kafka listener.
+        wait_for(lambda: cluster.admin("cluster", "transfer-leader", "metadata", 1))
+        run(*cluster[2].prefix, "ip", "route", "add", "blackhole", cluster[3].host)
+        for broker in others:
+            wait_for(lambda: sum("|alive" in line for line in broker.listing("CLUSTER")) == 2)
+        coordinator = wait_for(lambda: next(filter(is_coordinator, others), None))
+        others.remove(coordinator)
+        assert not is_coordinator(others[0]) and is_coordinator(coordinator)
+        coordinator.kill()
+        wait_for(lambda: is_coordinator(others[0]))
 
 
 def test_the_position_of_a_consumer_passes_aborted_records_at_the_end(start_cluster):

@@ -69,7 +69,7 @@ pub async fn serve_connection(
 ) -> io::Result<()> {
     let (permit, store) = (connection.permit.clone(), server.shared.store.clone());
     // This precedes the first response, so the client cannot have given up on the connection yet.
-    let position = server.connection_order.next(store.metadata_term());
+    let position = server.connection_order.next(store.coordinator_epoch());
     let (mut input, mut output) = server.shared.split(connection, frame_length);
     let mut login_timeout = LOGIN_TIMEOUT;
     if store.authenticator().allows_anonymous() {
@@ -83,7 +83,9 @@ pub async fn serve_connection(
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
     let (host, first_sequences) = (permit.peer_ip().to_string(), Default::default());
-    let client = KafkaClient { server, handle, listener, host, first_sequences, position };
+    let request_epoch = Default::default();
+    let client =
+        KafkaClient { server, handle, listener, host, first_sequences, position, request_epoch };
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
     let serving = async {
         let mut writing = Box::pin(write_responses(&client, queued, output));
@@ -305,6 +307,9 @@ async fn respond(
     request: Request<'_>,
     out: &mut Encoder,
 ) -> io::Result<()> {
+    if request.is_for_coordinator() {
+        client.begin_coordinator_request().await;
+    }
     match request {
         Request::ListOffsets(isolation, requested) => {
             fetch::list_offsets(client, isolation, requested, out).await

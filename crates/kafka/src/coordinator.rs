@@ -8,26 +8,27 @@ use std::collections::HashMap;
 
 use aklight_common::quota::QuotaUsage;
 use aklight_net::framed::millis;
+use aklight_store::CoordinatorEpoch;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::consumer_group::ConsumerGroup;
+use super::error::ErrorCode;
 
 /// The memory that the members of all groups may take, in bytes.
 const BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct GroupCoordinator {
     started: Instant,
-    /// The groups, or `None` while another broker is the coordinator.
-    term: Mutex<Option<CoordinatorTerm>>,
+    loaded: Mutex<Option<LoadedGroups>>,
     /// Wakes the requests that wait for other members.
     pub(super) changed: Notify,
 }
 
-struct CoordinatorTerm {
-    /// The Raft term of the metadata. If it has changed, another broker may have been the coordinator in between.
-    raft_term: u64,
+struct LoadedGroups {
+    /// In a later epoch the groups must be loaded again, because another broker may have changed them in between.
+    epoch: CoordinatorEpoch,
     /// When this broker became the coordinator. When a saved group is loaded, this time counts as the last heartbeat of
     /// its members.
     since_ms: u64,
@@ -36,32 +37,34 @@ struct CoordinatorTerm {
 
 impl GroupCoordinator {
     pub(super) fn new() -> Self {
-        Self { started: Instant::now(), term: Mutex::new(None), changed: Notify::new() }
+        Self { started: Instant::now(), loaded: Mutex::new(None), changed: Notify::new() }
     }
 
-    /// Drops all groups, because another broker is the coordinator.
-    pub(super) fn resign(&self) {
-        self.term.lock().take();
+    /// Frees the groups if their epoch began before a Raft term of the metadata.
+    pub(super) fn discard_groups_before(&self, term: u64) {
+        self.loaded.lock().take_if(|loaded| loaded.epoch.term < term);
     }
 
     /// Calls `action` with the group `id` and the current time. If the group is not in memory, `load` reads its saved
-    /// state. `raft_term` is the Raft term of the metadata.
+    /// state. `epoch` is called under the lock of the groups, so that a delayed request cannot bring back a past epoch.
     pub(super) fn with_group<T>(
         &self,
-        (raft_term, id): (u64, &str),
+        id: &str,
+        epoch: impl FnOnce() -> Result<CoordinatorEpoch, ErrorCode>,
         load: impl FnOnce() -> Option<ConsumerGroup>,
-        action: impl FnOnce(&mut ConsumerGroup, u64) -> T,
-    ) -> T {
-        let (now_ms, mut term) = (millis(self.started.elapsed()), self.term.lock());
-        term.take_if(|term| term.raft_term < raft_term);
-        let term = term.get_or_insert_with(|| CoordinatorTerm {
-            raft_term,
+        action: impl FnOnce(&mut ConsumerGroup, u64) -> Result<T, ErrorCode>,
+    ) -> Result<T, ErrorCode> {
+        let (now_ms, mut loaded) = (millis(self.started.elapsed()), self.loaded.lock());
+        let epoch = epoch()?;
+        loaded.take_if(|loaded| loaded.epoch != epoch);
+        let loaded = loaded.get_or_insert_with(|| LoadedGroups {
+            epoch,
             since_ms: now_ms,
             groups: HashMap::new(),
         });
-        let (id, mut group) = term.groups.remove_entry(id).unwrap_or_else(|| {
+        let (id, mut group) = loaded.groups.remove_entry(id).unwrap_or_else(|| {
             let mut group = load().unwrap_or_default();
-            group.members.iter_mut().for_each(|member| member.last_heartbeat_ms = term.since_ms);
+            group.members.iter_mut().for_each(|member| member.last_heartbeat_ms = loaded.since_ms);
             (id.to_owned(), group)
         });
         let (before, had_members) = ((group.generation, group.phase), !group.members.is_empty());
@@ -74,7 +77,7 @@ impl GroupCoordinator {
         // A group that has just lost its last member stays in memory. Otherwise the next request would load the old
         // members from the saved state.
         if had_members || !group.members.is_empty() {
-            term.groups.insert(id, group);
+            loaded.groups.insert(id, group);
         }
         result
     }
@@ -82,8 +85,8 @@ impl GroupCoordinator {
     /// Removes the groups without members. Returns the memory of an account's members, and of all members.
     pub(super) fn usage(&self, account: &str) -> QuotaUsage {
         let (now_ms, mut used, mut own) = (millis(self.started.elapsed()), 0, 0);
-        if let Some(term) = &mut *self.term.lock() {
-            term.groups.retain(|_, group| {
+        if let Some(loaded) = &mut *self.loaded.lock() {
+            loaded.groups.retain(|_, group| {
                 group.tick(now_ms);
                 for member in &group.members {
                     used += member.bytes();
@@ -112,21 +115,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn members_get_a_new_session_timeout_in_each_term() {
+    async fn members_get_a_new_session_timeout_in_each_epoch() {
         let coordinator = GroupCoordinator::new();
-        let members =
-            |term| coordinator.with_group((term, "g"), || saved(0), |it, _| it.members.len());
-        assert_eq!(members(1), 1);
+        let members = |term| {
+            let mut epoch = CoordinatorEpoch::default();
+            epoch.term = term;
+            coordinator.with_group("g", || Ok(epoch), || saved(0), |it, _| Ok(it.members.len()))
+        };
+        assert_eq!(members(1), Ok(1));
         tokio::time::advance(Duration::from_secs(11)).await;
-        assert_eq!(members(3), 1);
+        assert_eq!(members(3), Ok(1));
         tokio::time::advance(Duration::from_secs(11)).await;
-        assert_eq!(members(3), 0);
+        assert_eq!(members(3), Ok(0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_account_cannot_use_all_memory() {
         let coordinator = GroupCoordinator::new();
-        coordinator.with_group((1, "g"), || saved(100 << 20), |_, _| ());
+        let epoch = || Ok(CoordinatorEpoch::default());
+        assert_eq!(coordinator.with_group("g", epoch, || saved(100 << 20), |_, _| Ok(())), Ok(()));
         assert_eq!(coordinator.usage("shop").remaining(), 0);
         assert!((1..30 << 20).contains(&coordinator.usage("garden").remaining()));
     }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use aklight_auth::SharedResource;
 pub(super) use aklight_store::client_formats::KAFKA_OFFSETS as OFFSETS;
 use aklight_store::client_formats::{KAFKA_MEMBERS as MEMBERS, kafka_members_renewal_ms};
-use aklight_store::{ClientState, ClientStateHandle, StoreError, TransactionError};
+use aklight_store::{
+    ClientState, ClientStateHandle, CoordinatorEpoch, StoreError, TransactionError,
+};
 use tokio::time::timeout;
 
 use super::codec::request::{JoinGroupRequest, LeavingMember, MemberIdentity};
@@ -49,13 +51,22 @@ impl KafkaClient {
         self.handle.consumer_state(kind, group).map_err(group_error_code)
     }
 
-    pub(super) fn check_coordinator(&self) -> Result<(), ErrorCode> {
-        let is_coordinator = self.coordinator().is_some_and(|node| node.id == self.own_node_id());
-        if is_coordinator && !self.handle.stopping().is_cancelled() {
-            return Ok(());
+    /// Sets the epoch of a request that only the coordinator may handle.
+    pub(super) async fn begin_coordinator_request(&self) {
+        let store = &self.server.shared.store;
+        if let Err(error) = store.claim_coordinator().await {
+            tracing::debug!(%error, "this broker cannot become the coordinator yet");
         }
-        self.server.coordinator.resign();
-        Err(NOT_COORDINATOR)
+        *self.request_epoch.lock() = store.coordinator_epoch();
+        self.server.coordinator.discard_groups_before(store.metadata_term());
+    }
+
+    /// Checks that this broker has been the only coordinator since the request began, as far as its metadata shows.
+    pub(super) fn check_coordinator(&self) -> Result<CoordinatorEpoch, ErrorCode> {
+        let (began, store) = (*self.request_epoch.lock(), &self.server.shared.store);
+        began
+            .filter(|_| began == store.coordinator_epoch() && !store.stopping().is_cancelled())
+            .ok_or(NOT_COORDINATOR)
     }
 
     /// Calls `action` with a group and the time, if this broker is the coordinator and the client may see the group.
@@ -65,13 +76,8 @@ impl KafkaClient {
         action: impl FnOnce(&mut ConsumerGroup, u64) -> Result<T, ErrorCode>,
     ) -> Result<T, ErrorCode> {
         let stored = self.handle.get_consumer_state(MEMBERS, id).map_err(group_error_code)?;
-        self.check_coordinator()?;
         let load = || serde_json::from_str(&stored?.value).ok();
-        self.server.coordinator.with_group(
-            (self.server.shared.store.metadata_term(), id),
-            load,
-            action,
-        )
+        self.server.coordinator.with_group(id, || self.check_coordinator(), load, action)
     }
 
     /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client retry.

@@ -7,7 +7,7 @@ use aklight_common::BrokerId;
 use aklight_net::framed::FramedServerState;
 use aklight_net::{ClientLimits, host_of};
 use aklight_store::account_semaphore::AccountSemaphore;
-use aklight_store::{Store, StoreHandle};
+use aklight_store::{CoordinatorEpoch, Store, StoreHandle};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -91,6 +91,8 @@ pub(super) struct KafkaClient {
     pub(super) host: String,
     pub(super) first_sequences: Mutex<FirstSequences>,
     pub(super) position: ConnectionPosition,
+    /// The epoch of the coordinator in which the current request began. The request must end in the same one.
+    pub(super) request_epoch: Mutex<Option<CoordinatorEpoch>>,
 }
 
 /// A broker's id, and the address at which a client reaches it.
@@ -132,13 +134,10 @@ impl KafkaClient {
         brokers.into_iter().filter_map(node).collect()
     }
 
-    /// Returns the coordinator of all groups and transactions: the leader of the metadata, or the first broker that serves Kafka clients
-    /// if the leader does not.
+    /// Returns the coordinator of all groups and transactions.
     pub(super) fn coordinator(&self) -> Option<KafkaNode> {
-        let leader = node_id(self.handle.broker_and_leader().1?);
-        // Also if the leader seems dead from here: this broker would otherwise be a second coordinator.
-        let all = self.to_nodes(self.handle.kafka_addresses(true));
-        all.into_iter().find(|node| node.id == leader).or_else(|| self.nodes().into_iter().next())
+        let id = node_id(self.server.shared.store.coordinator()?);
+        self.to_nodes(self.handle.kafka_addresses(true)).into_iter().find(|node| node.id == id)
     }
 
     pub(super) fn own_node_id(&self) -> i32 {

@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use aklight_common::PartitionId;
 use aklight_store::{
-    ProducerEpoch, TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle,
+    CoordinatorEpoch, ProducerEpoch, TRANSACTION_TIMEOUT_MS_MAX, TransactionError,
+    TransactionHandle,
 };
 use parking_lot::Mutex;
 
@@ -36,7 +37,8 @@ const ORDERED_REQUESTS_MAX: usize = 16 << 10;
 /// When a connection was accepted.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionPosition {
-    metadata_term: u64,
+    /// `None` if this broker was not the coordinator.
+    epoch: Option<CoordinatorEpoch>,
     serial: u64,
 }
 
@@ -50,11 +52,8 @@ pub(super) struct ConnectionOrder {
 
 impl ConnectionOrder {
     /// Returns the position of a connection that is accepted now.
-    pub(super) fn next(&self, metadata_term: u64) -> ConnectionPosition {
-        ConnectionPosition {
-            metadata_term,
-            serial: self.next_serial.fetch_add(1, Ordering::Relaxed),
-        }
+    pub(super) fn next(&self, epoch: Option<CoordinatorEpoch>) -> ConnectionPosition {
+        ConnectionPosition { epoch, serial: self.next_serial.fetch_add(1, Ordering::Relaxed) }
     }
 }
 
@@ -62,15 +61,14 @@ impl KafkaClient {
     /// Whether the producer may have repeated a request of this type on a newer connection: to this broker, or to another
     /// one that has been the coordinator since this connection was accepted.
     fn is_superseded(&self, producer: ProducerEpoch, key: ApiKey) -> bool {
-        let (ConnectionPosition { metadata_term, serial }, key) =
-            (self.position, (producer, key as i16));
+        let (ConnectionPosition { epoch, serial }, key) = (self.position, (producer, key as i16));
         let mut connections = self.server.connection_order.newest.lock();
         if connections.len() >= ORDERED_REQUESTS_MAX && !connections.contains_key(&key) {
             connections.clear();
         }
         let newest = connections.entry(key).or_insert(serial);
         *newest = serial.max(*newest);
-        *newest > serial || self.server.shared.store.metadata_term() > metadata_term
+        *newest > serial || epoch != *self.request_epoch.lock()
     }
 
     /// Calls `request` with the handle of a transactional id, which stops as soon as this broker is not the coordinator,

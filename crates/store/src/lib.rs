@@ -55,7 +55,7 @@ pub use cluster::{
     BrokerStatus, FaultInjector, GroupStatus, InjectedFault, PeerRpcHandler, SharedPeerRpcHandler,
 };
 pub use config::{PlacementConfig, StoreConfig, TieringConfig};
-pub use control::{AlertingCheck, ClusterChange, ReadinessFailure};
+pub use control::{AlertingCheck, ClusterChange, CoordinatorEpoch, ReadinessFailure};
 pub use error::{LogGap, StoreError};
 pub use handle::{
     ClientStateHandle, ClientStateWatch, CreateTimeRange, OffsetRange, OutgoingMessage,

@@ -774,6 +774,7 @@ impl NodeContext {
             inflight_bytes_max,
             remote_polls: Semaphore::new(REMOTE_POLLS_MAX),
             state_owners: parking_lot::Mutex::default(),
+            coordinator_token: std::sync::OnceLock::new(),
             marked_transactions: parking_lot::Mutex::default(),
             partitions_max: usize::MAX.into(),
             blocking_executor: BlockingExecutor::default(),

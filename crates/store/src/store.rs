@@ -3,8 +3,8 @@
 //! program.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_auth::Authenticator;
@@ -16,6 +16,8 @@ use tokio_util::sync::CancellationToken;
 use crate::account_semaphore::AccountSemaphore;
 use crate::blocking::BlockingExecutor;
 use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault, short_name};
+use crate::control::{self, CoordinatorEpoch};
+use crate::error::StoreError;
 use crate::events::EventLog;
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::Partitions;
@@ -53,6 +55,8 @@ pub struct Store {
     /// The `StateOwner::token` of each open connection that may use a client's saved state. If a state names a
     /// connection of this broker that is not in this set, the state is released.
     pub(crate) state_owners: Mutex<HashSet<u64>>,
+    /// The `StateOwner::token` with which this process claims the role of the Kafka coordinator.
+    pub(crate) coordinator_token: OnceLock<u64>,
     /// The numbers of the decided transactions whose markers this broker has written, until the metadata shows that.
     pub(crate) marked_transactions: Mutex<HashSet<u64>>,
     pub(crate) blocking_executor: BlockingExecutor,
@@ -157,6 +161,27 @@ impl Store {
     #[must_use]
     pub fn metadata_term(&self) -> u64 {
         self.metadata.group().log().bounds().last.map_or(0, |(term, _)| term.0)
+    }
+
+    /// Returns the broker that coordinates the groups and transactions of Kafka clients, or that will claim this role with
+    /// its next such request. Returns `None` during an election.
+    #[must_use]
+    pub fn coordinator(&self) -> Option<BrokerId> {
+        control::find_coordinator(self).map(|(broker, _)| broker)
+    }
+
+    /// Returns the epoch in which this broker is the coordinator, or `None` if it is not.
+    #[must_use]
+    pub fn coordinator_epoch(&self) -> Option<CoordinatorEpoch> {
+        control::find_coordinator(self)?.1
+    }
+
+    /// Begins an epoch, if this broker is the [`Self::coordinator`] and has none.
+    ///
+    /// # Errors
+    /// When the metadata cannot be written.
+    pub async fn claim_coordinator(&self) -> Result<(), StoreError> {
+        control::claim_coordinator(self).await
     }
 
     /// Returns the number of partitions of the stream `default`.

@@ -74,6 +74,10 @@ impl ClusterAdmin {
         }
         let ids: Vec<_> = hosts.iter().map(|host| host.id).collect();
         let Some(mut target) = self.rng.pick(&ids).copied() else { return };
+        // The last broker that remains must serve Kafka clients.
+        if matches!(change, AdminOp::Remove | AdminOp::Decommission) {
+            target = hosts.iter().find(|it| !it.serves_kafka()).map_or(target, |it| it.id);
+        }
         if let Some(corruptible) = corruptible {
             let views = hosts.iter().filter_map(SimHost::cluster);
             let members = views

@@ -102,6 +102,15 @@ pub struct SimContext {
     pub segment_bytes: u64,
     /// The object store, in a run in which replicas move and segments are uploaded.
     pub objects: Option<SimObjectStorage>,
+    /// A broker that advertises no Kafka listener. While it leads the metadata, the others must agree on a coordinator.
+    pub broker_without_kafka: Option<u64>,
+}
+
+impl SimContext {
+    fn kafka_addresses(&self, id: u64) -> Vec<String> {
+        let has_listener = self.broker_without_kafka != Some(id);
+        has_listener.then(|| format!("broker{id}:9092")).into_iter().collect()
+    }
 }
 
 /// The state of the broker on a running host.
@@ -158,10 +167,6 @@ pub fn peer(id: u64) -> Peer {
     Peer { id: BrokerId(id), address: format!("broker{id}:7090") }
 }
 
-fn kafka_addresses(id: u64) -> Vec<String> {
-    vec![format!("broker{id}:9092")]
-}
-
 /// How a host goes down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CrashKind {
@@ -193,6 +198,11 @@ impl SimHost {
             restart_at_us: None,
             write_paths: Vec::new(),
         }
+    }
+
+    /// Whether the broker advertises a Kafka listener.
+    pub fn serves_kafka(&self) -> bool {
+        !self.sim.kafka_addresses(self.id).is_empty()
     }
 
     /// Whether the host is running.
@@ -233,7 +243,7 @@ impl SimHost {
         let addresses = AdvertisedAddresses {
             client: format!("broker{}:7000", self.id),
             http: format!("broker{}:7070", self.id),
-            kafka: kafka_addresses(self.id),
+            kafka: self.sim.kafka_addresses(self.id),
         };
         let config = self.config();
         let node = Arc::new(Mutex::new(BrokerState::Starting));
@@ -329,7 +339,11 @@ impl SimHost {
                 let runtime = running.runtime.handle().clone();
                 let servers = ProtocolServers {
                     line: LineServer::new(node.store().clone(), LIMITS, self.clock.clone()),
-                    kafka: KafkaServer::new(node.store().clone(), LIMITS, kafka_addresses(self.id)),
+                    kafka: KafkaServer::new(
+                        node.store().clone(),
+                        LIMITS,
+                        self.sim.kafka_addresses(self.id),
+                    ),
                     mqtt: MqttServer::new(
                         node.store().clone(),
                         LIMITS,

@@ -194,6 +194,8 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         fsync,
         retention_us,
         segment_bytes,
+        broker_without_kafka: (has_transactions && !mode.single_replica && seed % 3 == 0)
+            .then_some(1),
     };
     let mut rng = SimRng::for_component(seed, "world");
     let cluster_size = match has_placement {

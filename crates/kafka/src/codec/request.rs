@@ -220,6 +220,26 @@ pub enum Request<'a> {
 }
 
 impl Request<'_> {
+    /// Whether only the coordinator of groups and transactions may handle the request.
+    pub const fn is_for_coordinator(&self) -> bool {
+        matches!(
+            self,
+            Self::JoinGroup(_)
+                | Self::SyncGroup(..)
+                | Self::Heartbeat(_)
+                | Self::LeaveGroup(..)
+                | Self::OffsetCommit(..)
+                | Self::ListGroups
+                | Self::DescribeGroups(_)
+                | Self::DeleteGroups(_)
+                | Self::InitProducerId { transactional_id: Some(_), .. }
+                | Self::AddPartitionsToTxn(..)
+                | Self::AddOffsetsToTxn(..)
+                | Self::TxnOffsetCommit(..)
+                | Self::EndTxn { .. }
+        )
+    }
+
     /// Returns the number of topics and partitions that the request names together.
     pub(crate) fn item_count(&self) -> usize {
         fn count<T>(topics: &TopicList<'_, T>) -> usize {

@@ -8,6 +8,7 @@
 //! - streams: changes the table of streams, and writes fences
 //! - consumers: rewinds the positions of a consumer, or deletes them on request or when the consumer has expired
 //! - client_state_expiry: releases the states of disconnected clients, stores their wills, and deletes expired states
+//! - coordinator: decides which broker coordinates Kafka's groups and transactions
 //! - transactions: writes markers, and aborts the transactions that have timed out
 //! - audit: writes the audit log
 //! - format_version: decides when the cluster may write a newer version of the data format
@@ -24,6 +25,7 @@ mod built_in_keys;
 mod client_state_expiry;
 mod cluster_view;
 mod consumer_positions;
+mod coordinator;
 mod dead_letter;
 mod disk_errors;
 mod format_version;
@@ -42,6 +44,7 @@ pub use built_in_keys::maintain_built_in_keys;
 pub use client_state_expiry::{expire_client_states, store_wills};
 pub use cluster_view::status;
 pub use consumer_positions::{expire_consumers, reset_consumer, rewind_consumer};
+pub use coordinator::{CoordinatorEpoch, claim_coordinator, find_coordinator};
 pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
 pub use format_version::{enable_accounts, raise_format_version};
