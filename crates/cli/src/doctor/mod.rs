@@ -7,7 +7,7 @@ mod readiness;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aklight_app::settings::state_dir;
 use aklight_cli_support::connect::{block_on, is_listening};
@@ -23,6 +23,9 @@ use serde_json::json;
 /// How many seconds the command waits for a consumer that has just started to evaluate its first record. A consumer
 /// reports its status every four seconds.
 const CONSUMER_START_SECONDS: u32 = 12;
+
+/// A request that takes this long can make a correct clock appear wrong.
+const CLOCK_LATENCY_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
@@ -82,7 +85,24 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
 async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<DiagnosticsView> {
     let (now_ms, version) = (SystemClock::new().wall_ms(), env!("CARGO_PKG_VERSION"));
     let path = format!("/api/diagnostics?client_ms={now_ms}&client_version={version}");
-    Ok(serde_json::from_value(http.get(&path).await?)?)
+    let started = Instant::now();
+    let mut view: DiagnosticsView = serde_json::from_value(http.get(&path).await?)?;
+    discount_latency(&mut view.findings, started.elapsed());
+    Ok(view)
+}
+
+/// Replaces a problem with the clock by a note if the request was slow, because the broker counts its delay as a difference.
+fn discount_latency(findings: &mut [Finding], latency: Duration) {
+    let is_skew = |it: &&mut Finding| it.subject == "clock" && it.level == FindingLevel::Problem;
+    if let Some(finding) =
+        findings.iter_mut().find(is_skew).filter(|_| latency >= CLOCK_LATENCY_MAX)
+    {
+        let seconds = latency.as_secs();
+        let text = format!(
+            "the clocks cannot be compared, because the broker took {seconds} s to respond"
+        );
+        *finding = Finding::note("clock", text);
+    }
 }
 
 /// Returns findings about why no broker responds.
@@ -114,4 +134,19 @@ fn check_writable(dir: &Path) -> Option<Finding> {
         error.desc()
     );
     Some(Finding::problem("directory", text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_response_is_not_reported_as_a_wrong_clock() {
+        let level = |seconds| {
+            let mut findings = [Finding::problem("clock", "10 s behind".to_owned())];
+            discount_latency(&mut findings, Duration::from_secs(seconds));
+            findings[0].level
+        };
+        assert_eq!([0, 10].map(level), [FindingLevel::Problem, FindingLevel::Note]);
+    }
 }
