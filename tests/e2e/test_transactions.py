@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextlib
 import itertools
 import json
 import os
@@ -296,17 +297,23 @@ def test_an_account_cannot_fill_the_table_of_transactions(start_cluster):
     offsets = [TopicPartition("input", n, 1, "x" * 4000) for n in range(50)]
     group = kafka_clients.consumer(cluster, "g", logins["modest"]).consumer_group_metadata()
 
-    def hold_200_kilobytes(account, transactional_id):
+    def hold(account, transactional_id, kilobytes):
         writer = transactional_producer(cluster, transactional_id, logins[account])
-        begin(writer, "input").send_offsets_to_transaction(offsets, group, TIMEOUT)
+        begin(writer, "input").send_offsets_to_transaction(offsets[: kilobytes // 4], group, TIMEOUT)
         return writer
 
     with pytest.raises(KafkaException, match="POLICY_VIOLATION"):
         for number in range(40):
-            hold_200_kilobytes("greedy", str(number))
+            hold("greedy", str(number), 200)
     # Two thirds of 8 MiB.
     assert number in range(22, 28)
-    hold_200_kilobytes("modest", "0").commit_transaction(TIMEOUT)
+    for kilobytes in (100, 52, 28, 16, 8, 4):
+        with contextlib.suppress(KafkaException):
+            hold("greedy", f"rest-{kilobytes}", kilobytes)
+    with pytest.raises(KafkaException, match="greedy has used its quota"):
+        for number in range(10):
+            transactional_producer(cluster, f"empty-{number}", logins["greedy"])
+    hold("modest", "0", 200).commit_transaction(TIMEOUT)
     assert re.search(r"aklight_quota_exceeded.*greedy.*transactions", cluster[1].http("/metrics").text)
 
 
@@ -414,8 +421,29 @@ def test_brokers_that_cannot_reach_each_other_agree_on_one_coordinator(processes
         coordinator = wait_for(lambda: next(filter(is_coordinator, others), None))
         others.remove(coordinator)
         assert not is_coordinator(others[0]) and is_coordinator(coordinator)
-        coordinator.kill()
-        wait_for(lambda: is_coordinator(others[0]))
+        run(*coordinator.prefix, "ip", "route", "add", "blackhole", cluster[1].host)
+        run(*cluster[2].prefix, "ip", "route", "delete", "blackhole", cluster[3].host)
+        wait_for(lambda: is_coordinator(others[0]) and not is_coordinator(coordinator))
+
+
+def test_a_transaction_continues_after_the_removal_of_its_coordinator(start_cluster):
+    cluster = start_cluster(3, auth=True, kafka=True)
+    create_topic(cluster, "t", replicas=2)
+    wait_for(lambda: cluster.admin("cluster", "transfer-leader", "metadata", 2))
+    group = kafka_clients.consumer(cluster, "g", kafka_clients.login(cluster.key)).consumer_group_metadata()
+    writer = transactional_producer(cluster, "w")
+
+    def commit(offset):
+        begin(writer, "t", offset).send_offsets_to_transaction([TopicPartition("t", 0, offset)], group, TIMEOUT)
+        writer.commit_transaction(TIMEOUT)
+
+    commit(1)
+    cluster.admin("cluster", "decommission", 2, "--yes")
+    cluster.brokers.pop(2).process.wait(TIMEOUT)
+    # librdkafka would wait for a coordinator that it has cached, and that this list lacks.
+    assert sorted(writer.list_topics(timeout=TIMEOUT).brokers) == [1, 2, 3]
+    commit(2)
+    assert payloads(cluster[1], "t") == ["1", "2"]
 
 
 def test_the_position_of_a_consumer_passes_aborted_records_at_the_end(start_cluster):

@@ -51,7 +51,7 @@ impl KafkaClient {
         self.handle.consumer_state(kind, group).map_err(group_error_code)
     }
 
-    /// Sets the epoch of a request that only the coordinator may handle.
+    /// Claims the role of the coordinator if it is vacant, and sets the epoch of the request.
     pub(super) async fn begin_coordinator_request(&self) {
         let store = &self.server.shared.store;
         if let Err(error) = store.claim_coordinator().await {
@@ -169,11 +169,15 @@ pub(super) async fn find_coordinator(
     out: &mut Encoder,
 ) {
     // Of a transactional producer's requests, only this one has a response that can give the reason for a refusal.
-    let allowed = match transactional_id {
-        Some(id) => client.handle.transaction(id, &|| true).await.map(drop),
-        None => Ok(()),
+    let allowed = async {
+        let Some(id) = transactional_id else { return Ok(()) };
+        let transaction = client.handle.transaction(id, &|| true).await?;
+        transaction.check_space().await.map_err(|error| match error {
+            StoreError::Refused(text) => StoreError::Invalid(text),
+            error => error,
+        })
     };
-    let allowed = allowed.map_err(|error| match error {
+    let allowed = allowed.await.map_err(|error| match error {
         // librdkafka repeats the request after any other code, and never shows the reason.
         StoreError::Invalid(text) => {
             KafkaError::new(error::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, text)
@@ -375,10 +379,16 @@ pub(super) async fn leave(
 
 /// Handles ListGroups. Clients query every broker, so only the coordinator lists any.
 pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
-    let kinds = [MEMBERS, OFFSETS].into_iter().filter(|_| client.check_coordinator().is_ok());
+    let coordinator = client.coordinator().map(|node| node.id);
+    let is_local = client.check_coordinator().is_ok();
+    let is_remote = coordinator != Some(client.own_node_id())
+        && client.nodes().iter().any(|it| Some(it.id) == coordinator);
+    let kinds = [MEMBERS, OFFSETS].into_iter().filter(|_| is_local);
     let ids = kinds.flat_map(|kind| client.handle.consumers_with_state(kind).unwrap_or_default());
     let ids: std::collections::BTreeSet<_> = ids.collect();
-    out.throttle(1).i16(NONE).count(ids.len());
+    // Without an error, the client would report that there are no groups.
+    let code = if is_local || is_remote { NONE } else { COORDINATOR_NOT_AVAILABLE };
+    out.throttle(1).i16(code).count(ids.len());
     for id in ids {
         let kind = client.with_group(&id, |group, _| Ok(protocol_type(group).to_owned()));
         out.string(&id).string(&kind.unwrap_or_default());

@@ -1,5 +1,6 @@
 //! The state that all Kafka connections share, and the state of one client.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -113,19 +114,16 @@ impl KafkaClient {
         self.to_nodes(self.handle.kafka_addresses(false))
     }
 
-    /// Returns the brokers for a Metadata response. An account with transactional ids also gets the dead ones: from 2.10 on,
+    /// Returns the brokers for a Metadata response. An account with transactional ids also gets dead and removed ones: from 2.10 on,
     /// librdkafka waits forever for the coordinator of a transaction's offsets if that is no longer listed (its issue 5511).
     /// Other accounts do not, because tools that ask all brokers, as for a list of groups, wait for the dead ones.
     pub(super) fn listed_nodes(&self) -> Vec<KafkaNode> {
         self.to_nodes(self.handle.kafka_addresses(self.handle.has_transactional_ids()))
     }
 
-    fn to_nodes(&self, mut brokers: Vec<(BrokerId, Vec<String>)>) -> Vec<KafkaNode> {
-        let own_id = self.handle.broker_and_leader().0;
+    fn to_nodes(&self, mut brokers: BTreeMap<BrokerId, Vec<String>>) -> Vec<KafkaNode> {
         // The metadata may not have this broker's current addresses yet.
-        brokers.retain(|(id, _)| *id != own_id);
-        brokers.push((own_id, self.server.advertised.clone()));
-        brokers.sort_by_key(|(id, _)| *id);
+        brokers.insert(self.handle.broker_and_leader().0, self.server.advertised.clone());
         let node = |(id, addresses): (BrokerId, Vec<String>)| {
             let address = addresses.get(self.listener).or(addresses.first())?;
             let port = address.rsplit_once(':')?.1.parse().ok()?;

@@ -775,6 +775,7 @@ impl NodeContext {
             remote_polls: Semaphore::new(REMOTE_POLLS_MAX),
             state_owners: parking_lot::Mutex::default(),
             coordinator_token: std::sync::OnceLock::new(),
+            recent_coordinators: parking_lot::Mutex::default(),
             marked_transactions: parking_lot::Mutex::default(),
             partitions_max: usize::MAX.into(),
             blocking_executor: BlockingExecutor::default(),

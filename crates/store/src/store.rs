@@ -57,6 +57,7 @@ pub struct Store {
     pub(crate) state_owners: Mutex<HashSet<u64>>,
     /// The `StateOwner::token` with which this process claims the role of the Kafka coordinator.
     pub(crate) coordinator_token: OnceLock<u64>,
+    pub(crate) recent_coordinators: Mutex<control::RecentCoordinators>,
     /// The numbers of the decided transactions whose markers this broker has written, until the metadata shows that.
     pub(crate) marked_transactions: Mutex<HashSet<u64>>,
     pub(crate) blocking_executor: BlockingExecutor,
@@ -163,8 +164,7 @@ impl Store {
         self.metadata.group().log().bounds().last.map_or(0, |(term, _)| term.0)
     }
 
-    /// Returns the broker that coordinates the groups and transactions of Kafka clients, or that will claim this role with
-    /// its next such request. Returns `None` during an election.
+    /// Returns the broker that coordinates the groups and transactions of Kafka clients, if this broker knows one.
     #[must_use]
     pub fn coordinator(&self) -> Option<BrokerId> {
         control::find_coordinator(self).map(|(broker, _)| broker)
@@ -176,7 +176,7 @@ impl Store {
         control::find_coordinator(self)?.1
     }
 
-    /// Begins an epoch, if this broker is the [`Self::coordinator`] and has none.
+    /// Makes this broker the [`Self::coordinator`], if the leader of the metadata cannot be that and no other broker is.
     ///
     /// # Errors
     /// When the metadata cannot be written.

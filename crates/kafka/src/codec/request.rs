@@ -220,11 +220,12 @@ pub enum Request<'a> {
 }
 
 impl Request<'_> {
-    /// Whether only the coordinator of groups and transactions may handle the request.
+    /// Whether the request needs a coordinator of groups and transactions.
     pub const fn is_for_coordinator(&self) -> bool {
         matches!(
             self,
-            Self::JoinGroup(_)
+            Self::FindCoordinator { .. }
+                | Self::JoinGroup(_)
                 | Self::SyncGroup(..)
                 | Self::Heartbeat(_)
                 | Self::LeaveGroup(..)

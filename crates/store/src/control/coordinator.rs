@@ -1,16 +1,19 @@
 //! Decides which broker coordinates the groups and transactions of Kafka clients.
 //!
-//! The leader of the metadata coordinates, if the metadata lists a Kafka listener for it. Otherwise another broker claims the
-//! role for the current Raft term, by a compare-and-swap on a saved state. Brokers may disagree about who is alive, and thus
-//! about who should claim it, but the metadata names at most one coordinator at each position of its log. The leader releases
-//! the claim of a dead broker (`client_state_expiry.rs`).
+//! The leader of the metadata coordinates, if the metadata lists a Kafka listener for it. Otherwise the first broker that a client
+//! asks claims the role for the current Raft term, by a compare-and-swap on a saved state. The leader releases the claim of a
+//! broker that it cannot reach (`client_state_expiry.rs`). Brokers may disagree about who is alive, but the metadata names at
+//! most one coordinator at each position of its log.
 //!
 //! So a broker that has written a command, and is still in the same [`CoordinatorEpoch`] afterwards, was the only coordinator
 //! when that command took effect.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_common::BrokerId;
+use tokio::time::Instant;
 
 use super::raise_format_version;
 use crate::error::StoreError;
@@ -20,7 +23,7 @@ use crate::metadata::{
 use crate::replication::Role;
 use crate::store::Store;
 
-/// The key of the claim. Its owner is the process of the coordinator, and its value is the Raft term.
+/// The key of the claim. Its owner is the process of the coordinator, and its value names the Raft term.
 const CLAIM_KEY: &str = "kafka-coordinator//";
 
 /// An upper bound for the JSON of a claim with its key, in bytes.
@@ -35,50 +38,94 @@ pub struct CoordinatorEpoch {
     claim: u64,
 }
 
+/// How long the addresses of a former coordinator are kept. librdkafka caches a coordinator for `metadata.max.age.ms`, which
+/// has this default.
+const FORMER_COORDINATOR_TTL: Duration = Duration::from_mins(15);
+
+/// What a broker knows about the coordinator.
+enum CoordinatorState {
+    /// This broker coordinates.
+    Local(CoordinatorEpoch),
+    Remote(BrokerId),
+    /// This broker may write a claim with this value.
+    Claimable(String),
+    Unknown,
+}
+
+/// The Kafka addresses of the recent coordinators, each with the time at which it was last seen in that role.
+pub type RecentCoordinators = BTreeMap<BrokerId, (Vec<String>, Instant)>;
+
 fn stored_claim(store: &Store) -> Option<Arc<ClientState>> {
     store.metadata.state().states(|table| table.get(CLAIM_KEY).cloned())
 }
 
-/// Returns the coordinator, or the broker that should claim the role. Also returns the epoch, if this broker coordinates.
-pub fn find_coordinator(store: &Store) -> Option<(BrokerId, Option<CoordinatorEpoch>)> {
-    let (role, mut brokers) = (store.metadata.group().role(), store.metadata.state().brokers());
-    let (leader, term) = (role.leader(store.broker)?, store.metadata_term());
-    brokers.retain(|_, info| !info.kafka.is_empty());
-    if brokers.contains_key(&leader) {
+fn coordinator_state(store: &Store) -> CoordinatorState {
+    let (role, brokers) = (store.metadata.group().role(), store.metadata.state().brokers());
+    let (Some(leader), term) = (role.leader(store.broker), store.metadata_term()) else {
+        return CoordinatorState::Unknown;
+    };
+    let has_listener = |id| brokers.get(&id).is_some_and(|info| !info.kafka.is_empty());
+    match role {
+        Role::Follower(_) if has_listener(leader) => return CoordinatorState::Remote(leader),
         // The role is published later than the entries of a new leader arrive.
-        let epoch = match role {
-            Role::Leader(own) if own.0 >= term => Some(CoordinatorEpoch { term: own.0, claim: 0 }),
-            _ => None,
-        };
-        return Some((leader, epoch));
+        Role::Leader(own) if own.0 < term => return CoordinatorState::Unknown,
+        Role::Leader(own) if has_listener(leader) => {
+            return CoordinatorState::Local(CoordinatorEpoch { term: own.0, claim: 0 });
+        }
+        // The leader may have released the claim that this broker still sees.
+        _ if !store.failure_detector.is_alive(leader) => return CoordinatorState::Unknown,
+        _ => {}
     }
-    let claimed = stored_claim(store).filter(|it| it.value == term.to_string()).and_then(|claim| {
-        let StateOwner { broker, token } = claim.owner?;
+    // A leader can announce a listener and then be removed. A claim from before that must not become valid again.
+    let value =
+        format!("{term} {}", if brokers.contains_key(&leader) { "member" } else { "removed" });
+    let claim = stored_claim(store).filter(|claim| claim.value == value);
+    match claim.and_then(|claim| Some((claim.owner?, claim.version))) {
+        Some((owner, _))
+            if owner.broker != store.broker.0 && has_listener(BrokerId(owner.broker)) =>
+        {
+            CoordinatorState::Remote(BrokerId(owner.broker))
+        }
+        _ if !has_listener(store.broker) => CoordinatorState::Unknown,
         // After a restart, the metadata that this broker has applied may end at a claim that another one has replaced.
-        let is_own = broker == store.broker.0 && store.coordinator_token.get() == Some(&token);
-        let epoch = is_own.then_some(CoordinatorEpoch { term, claim: claim.version });
-        brokers.contains_key(&BrokerId(broker)).then_some((BrokerId(broker), epoch))
-    });
-    claimed.or_else(|| {
-        Some((brokers.into_keys().find(|id| store.failure_detector.is_alive(*id))?, None))
-    })
+        Some((owner, claim)) if store.coordinator_token.get() == Some(&owner.token) => {
+            CoordinatorState::Local(CoordinatorEpoch { term, claim })
+        }
+        _ => CoordinatorState::Claimable(value),
+    }
 }
 
-/// Claims the role of the coordinator, if this broker should have it and is not in an epoch.
+/// Returns the coordinator, with the epoch if that is this broker.
+pub fn find_coordinator(store: &Store) -> Option<(BrokerId, Option<CoordinatorEpoch>)> {
+    match coordinator_state(store) {
+        CoordinatorState::Local(epoch) => Some((store.broker, Some(epoch))),
+        CoordinatorState::Remote(broker) => Some((broker, None)),
+        CoordinatorState::Claimable(_) | CoordinatorState::Unknown => None,
+    }
+}
+
+/// Adds the current coordinator to `Store::recent_coordinators`, and removes the expired entries.
+pub fn record_coordinator(store: &Store) {
+    let brokers = store.metadata.state().brokers();
+    let current = find_coordinator(store).and_then(|(id, _)| Some((id, brokers.get(&id)?)));
+    let mut recent = store.recent_coordinators.lock();
+    recent.retain(|_, (_, seen)| seen.elapsed() < FORMER_COORDINATOR_TTL);
+    recent.extend(current.map(|(id, info)| (id, (info.kafka.clone(), Instant::now()))));
+}
+
+/// Claims the role of the coordinator, if no broker has it and this one may.
 ///
 /// # Errors
 /// When the metadata cannot be written.
 pub async fn claim_coordinator(store: &Store) -> Result<(), StoreError> {
     // This is read first, so that only one of several concurrent calls begins an epoch.
     let replaces = stored_claim(store).map_or(0, |claim| claim.version);
-    if find_coordinator(store) != Some((store.broker, None)) {
-        return Ok(());
-    }
+    let CoordinatorState::Claimable(value) = coordinator_state(store) else { return Ok(()) };
     Box::pin(raise_format_version(store, FORMAT_CLIENT_STATES)).await?;
     let token = *store.coordinator_token.get_or_init(rand::random);
     store.state_owners.lock().insert(token);
     let claim = ClientState {
-        value: store.metadata_term().to_string(),
+        value,
         owner: Some(StateOwner { broker: store.broker.0, token }),
         version: rand::random::<u64>().max(1),
         bytes: CLAIM_BYTES,

@@ -17,6 +17,7 @@ use aklight_common::{BrokerId, RaftIndex};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::coordinator::record_coordinator;
 use super::placement::placement_brokers;
 use super::quorum::format_ids;
 use super::replica_changes::{DesiredMembers, ReconcileStep};
@@ -97,6 +98,8 @@ async fn report_leader_changes(store: Arc<Store>, group: RaftGroup) {
             };
             store.events.info("leader", text);
             last_leader = current;
+            // A leader of the metadata may coordinate for less than one round of the reconciler.
+            record_coordinator(&store);
         }
         if roles.changed().await.is_err() {
             return;
@@ -123,6 +126,7 @@ impl Reconciler {
         for (id, info) in brokers.iter().filter(|(_, info)| !info.peer.is_empty()) {
             store.peers.set_address(*id, &info.peer);
         }
+        record_coordinator(&store);
         let status = store.metadata.state().member_status(store.broker, &self.own_info.incarnation);
         let is_removed =
             status == MemberStatus::Removed || store.failure_detector.is_reported_removed();

@@ -37,6 +37,7 @@ mod streams;
 mod topics;
 mod transactions;
 
+use std::collections::BTreeMap;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -320,13 +321,18 @@ impl StoreHandle {
             > voters.len()
     }
 
-    /// Returns the brokers that are alive, or all, each with its addresses for Kafka clients.
+    /// Returns the addresses of the live brokers that serve Kafka clients. `includes_dead` adds the dead ones, and the recent
+    /// coordinators that have been removed or have lost their listener.
     #[must_use]
-    pub fn kafka_addresses(&self, includes_dead: bool) -> Vec<(BrokerId, Vec<String>)> {
-        let brokers = self.store.metadata.state().brokers().into_iter();
-        let listed =
-            brokers.filter(|(id, _)| includes_dead || self.store.failure_detector.is_alive(*id));
-        listed.map(|(id, info)| (id, info.kafka)).collect()
+    pub fn kafka_addresses(&self, includes_dead: bool) -> BTreeMap<BrokerId, Vec<String>> {
+        let mut recent = self.store.recent_coordinators.lock().clone();
+        recent.retain(|_, _| includes_dead);
+        let mut brokers = self.store.metadata.state().brokers();
+        brokers.retain(|id, info| {
+            !info.kafka.is_empty() && (includes_dead || self.store.failure_detector.is_alive(*id))
+        });
+        let recent = recent.into_iter().map(|(id, (addresses, _))| (id, addresses));
+        recent.chain(brokers.into_iter().map(|(id, info)| (id, info.kafka))).collect()
     }
 
     /// Returns the partitions of which this broker has a complete replica.

@@ -311,6 +311,19 @@ impl StoreHandle {
 }
 
 impl TransactionHandle<'_> {
+    /// Checks that the transactional id exists, or that there is space for it.
+    ///
+    /// # Errors
+    /// `Refused` if the table or the account's quota is full.
+    pub async fn check_space(&self) -> Result<(), StoreError> {
+        let exists = || self.handle.transactional_producer(&self.key).is_some();
+        if !exists() {
+            // Another broker may have just stored the id.
+            self.handle.refresh_states().await?;
+        }
+        if exists() { Ok(()) } else { self.reserve(None, &TransactionalProducer::default()).await }
+    }
+
     /// Fences the earlier instances of the producer, finishes their transaction, and returns the new instance. A producer
     /// that has been running passes its `current` instance, and is refused if another one has replaced it.
     ///
