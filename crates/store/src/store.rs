@@ -2,7 +2,7 @@
 //! [`StoreHandle`](crate::StoreHandle), on behalf of a client. The public items of this file are for the broker's main
 //! program.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -11,13 +11,12 @@ use aklight_auth::Authenticator;
 use aklight_common::BrokerId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::account_semaphore::AccountSemaphore;
 use crate::blocking::BlockingExecutor;
 use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault, short_name};
-use crate::control::{self, CoordinatorEpoch};
-use crate::error::StoreError;
 use crate::events::EventLog;
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::Partitions;
@@ -57,7 +56,8 @@ pub struct Store {
     pub(crate) state_owners: Mutex<HashSet<u64>>,
     /// The `StateOwner::token` with which this process claims the role of the Kafka coordinator.
     pub(crate) coordinator_token: OnceLock<u64>,
-    pub(crate) recent_coordinators: Mutex<control::RecentCoordinators>,
+    /// The Kafka addresses of the recent coordinators, each with the time at which it was last seen in that role.
+    pub(crate) recent_coordinators: Mutex<BTreeMap<BrokerId, (Vec<String>, Instant)>>,
     /// The numbers of the decided transactions whose markers this broker has written, until the metadata shows that.
     pub(crate) marked_transactions: Mutex<HashSet<u64>>,
     pub(crate) blocking_executor: BlockingExecutor,
@@ -162,26 +162,6 @@ impl Store {
     #[must_use]
     pub fn metadata_term(&self) -> u64 {
         self.metadata.group().log().bounds().last.map_or(0, |(term, _)| term.0)
-    }
-
-    /// Returns the broker that coordinates the groups and transactions of Kafka clients, if this broker knows one.
-    #[must_use]
-    pub fn coordinator(&self) -> Option<BrokerId> {
-        control::find_coordinator(self).map(|(broker, _)| broker)
-    }
-
-    /// Returns the epoch in which this broker is the coordinator, or `None` if it is not.
-    #[must_use]
-    pub fn coordinator_epoch(&self) -> Option<CoordinatorEpoch> {
-        control::find_coordinator(self)?.1
-    }
-
-    /// Makes this broker the [`Self::coordinator`], if the leader of the metadata cannot be that and no other broker is.
-    ///
-    /// # Errors
-    /// When the metadata cannot be written.
-    pub async fn claim_coordinator(&self) -> Result<(), StoreError> {
-        control::claim_coordinator(self).await
     }
 
     /// Returns the number of partitions of the stream `default`.

@@ -8,7 +8,6 @@
 //! So a broker that has written a command, and is still in the same [`CoordinatorEpoch`] afterwards, was the only coordinator
 //! when that command took effect.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,9 +51,6 @@ enum CoordinatorState {
     Unknown,
 }
 
-/// The Kafka addresses of the recent coordinators, each with the time at which it was last seen in that role.
-pub type RecentCoordinators = BTreeMap<BrokerId, (Vec<String>, Instant)>;
-
 fn stored_claim(store: &Store) -> Option<Arc<ClientState>> {
     store.metadata.state().states(|table| table.get(CLAIM_KEY).cloned())
 }
@@ -95,43 +91,53 @@ fn coordinator_state(store: &Store) -> CoordinatorState {
     }
 }
 
-/// Returns the coordinator, with the epoch if that is this broker.
-pub fn find_coordinator(store: &Store) -> Option<(BrokerId, Option<CoordinatorEpoch>)> {
-    match coordinator_state(store) {
-        CoordinatorState::Local(epoch) => Some((store.broker, Some(epoch))),
-        CoordinatorState::Remote(broker) => Some((broker, None)),
-        CoordinatorState::Claimable(_) | CoordinatorState::Unknown => None,
-    }
-}
-
 /// Adds the current coordinator to `Store::recent_coordinators`, and removes the expired entries.
 pub fn record_coordinator(store: &Store) {
     let brokers = store.metadata.state().brokers();
-    let current = find_coordinator(store).and_then(|(id, _)| Some((id, brokers.get(&id)?)));
+    let current = store.coordinator().and_then(|id| Some((id, brokers.get(&id)?)));
     let mut recent = store.recent_coordinators.lock();
     recent.retain(|_, (_, seen)| seen.elapsed() < FORMER_COORDINATOR_TTL);
     recent.extend(current.map(|(id, info)| (id, (info.kafka.clone(), Instant::now()))));
 }
 
-/// Claims the role of the coordinator, if no broker has it and this one may.
-///
-/// # Errors
-/// When the metadata cannot be written.
-pub async fn claim_coordinator(store: &Store) -> Result<(), StoreError> {
-    // This is read first, so that only one of several concurrent calls begins an epoch.
-    let replaces = stored_claim(store).map_or(0, |claim| claim.version);
-    let CoordinatorState::Claimable(value) = coordinator_state(store) else { return Ok(()) };
-    Box::pin(raise_format_version(store, FORMAT_CLIENT_STATES)).await?;
-    let token = *store.coordinator_token.get_or_init(rand::random);
-    store.state_owners.lock().insert(token);
-    let claim = ClientState {
-        value,
-        owner: Some(StateOwner { broker: store.broker.0, token }),
-        version: rand::random::<u64>().max(1),
-        bytes: CLAIM_BYTES,
-        ..ClientState::default()
-    };
-    let change =
-        ClientStateChange { key: CLAIM_KEY.to_owned(), replaces, state: Some(Arc::new(claim)) };
-    Ok(Box::pin(store.metadata.write(&MetadataCommand::States(vec![change]))).await?)
+impl Store {
+    /// Returns the broker that coordinates the groups and transactions of Kafka clients, if this broker knows one.
+    #[must_use]
+    pub fn coordinator(&self) -> Option<BrokerId> {
+        match coordinator_state(self) {
+            CoordinatorState::Local(_) => Some(self.broker),
+            CoordinatorState::Remote(broker) => Some(broker),
+            CoordinatorState::Claimable(_) | CoordinatorState::Unknown => None,
+        }
+    }
+
+    /// Returns the epoch in which this broker is the coordinator, or `None` if it is not.
+    #[must_use]
+    pub fn coordinator_epoch(&self) -> Option<CoordinatorEpoch> {
+        let CoordinatorState::Local(epoch) = coordinator_state(self) else { return None };
+        Some(epoch)
+    }
+
+    /// Makes this broker the [`Self::coordinator`], if the leader of the metadata cannot be that and no other broker is.
+    ///
+    /// # Errors
+    /// When the metadata cannot be written.
+    pub async fn claim_coordinator(&self) -> Result<(), StoreError> {
+        // This is read first, so that only one of several concurrent calls begins an epoch.
+        let replaces = stored_claim(self).map_or(0, |claim| claim.version);
+        let CoordinatorState::Claimable(value) = coordinator_state(self) else { return Ok(()) };
+        Box::pin(raise_format_version(self, FORMAT_CLIENT_STATES)).await?;
+        let token = *self.coordinator_token.get_or_init(rand::random);
+        self.state_owners.lock().insert(token);
+        let claim = ClientState {
+            value,
+            owner: Some(StateOwner { broker: self.broker.0, token }),
+            version: rand::random::<u64>().max(1),
+            bytes: CLAIM_BYTES,
+            ..ClientState::default()
+        };
+        let change =
+            ClientStateChange { key: CLAIM_KEY.to_owned(), replaces, state: Some(Arc::new(claim)) };
+        Ok(Box::pin(self.metadata.write(&MetadataCommand::States(vec![change]))).await?)
+    }
 }

@@ -44,7 +44,7 @@ pub use built_in_keys::maintain_built_in_keys;
 pub use client_state_expiry::{expire_client_states, store_wills};
 pub use cluster_view::status;
 pub use consumer_positions::{expire_consumers, reset_consumer, rewind_consumer};
-pub use coordinator::{CoordinatorEpoch, RecentCoordinators, claim_coordinator, find_coordinator};
+pub use coordinator::CoordinatorEpoch;
 pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
 pub use format_version::{enable_accounts, raise_format_version};
