@@ -7,7 +7,7 @@ mod readiness;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use aklight_app::settings::state_dir;
 use aklight_cli_support::connect::{block_on, is_listening};
@@ -85,7 +85,7 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
 async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<DiagnosticsView> {
     let (now_ms, version) = (SystemClock::new().wall_ms(), env!("CARGO_PKG_VERSION"));
     let path = format!("/api/diagnostics?client_ms={now_ms}&client_version={version}");
-    let started = Instant::now();
+    let started = tokio::time::Instant::now();
     let mut view: DiagnosticsView = serde_json::from_value(http.get(&path).await?)?;
     discount_latency(&mut view.findings, started.elapsed());
     Ok(view)
