@@ -70,8 +70,10 @@ def open_page(context, url):
             page.goto(url)
             return page
         except Error as error:
-            # Chromium aborts its requests whenever a container changes the host's networks.
-            if "ERR_NETWORK_CHANGED" not in error.message or time.monotonic() > deadline:
+            # Chromium aborts its requests whenever a container changes the host's networks. The error page of one
+            # attempt can then interrupt the next.
+            causes = ("ERR_NETWORK_CHANGED", 'another navigation to "chrome-error:')
+            if not any(cause in error.message for cause in causes) or time.monotonic() > deadline:
                 raise
 
 
