@@ -49,7 +49,7 @@ pub fn reserve_with_offsets(offsets: &[u16]) -> io::Result<u16> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream};
+    use std::net::{Shutdown, TcpListener, TcpStream};
 
     use super::*;
 
@@ -61,8 +61,10 @@ mod tests {
         for _ in 0..2 {
             let error = reserve(address.port()).expect_err("the port is reserved");
             assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-            let _server = TcpListener::bind(address).expect("a server may listen");
+            let server = TcpListener::bind(address).expect("a server may listen");
             TcpStream::connect(address).expect("connected");
+            // Closing is not enough: a child that another test is starting has a copy of the descriptor.
+            Socket::from(server).shutdown(Shutdown::Read).expect("it stops listening");
         }
     }
 }

@@ -8,11 +8,13 @@
 mod session;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener};
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use aklight_protocol::wire::{Command, ErrorCode};
+use nix::sys::socket;
 use serde_json::Value;
 use session::Session;
 
@@ -204,7 +206,8 @@ pub struct FakeBroker {
     /// The address of its port, which stays reserved while the fake broker is stopped.
     pub address: SocketAddr,
     shared: Arc<SharedState>,
-    accept_thread: Mutex<Option<JoinHandle<()>>>,
+    /// The listening socket and the thread that accepts its connections, while the port is open.
+    listener: Mutex<Option<(TcpListener, JoinHandle<()>)>>,
 }
 
 impl FakeBroker {
@@ -232,7 +235,7 @@ impl FakeBroker {
         let state =
             BrokerState { partitions, lease_partition: LEASE_PARTITION, ..BrokerState::default() };
         let shared = Arc::new(SharedState { state: state.into(), fault_changed: Condvar::new() });
-        Self { address, shared, accept_thread: Mutex::default() }
+        Self { address, shared, listener: Mutex::default() }
     }
 
     /// Closes the port and all connections.
@@ -241,9 +244,10 @@ impl FakeBroker {
         state.is_stopped = true;
         state.disconnect_all();
         drop(state);
-        if let Some(thread) = self.accept_thread.lock().expect("a lock").take() {
-            // The connection wakes the thread.
-            let _ = TcpStream::connect(self.address);
+        if let Some((listener, thread)) = self.listener.lock().expect("a lock").take() {
+            // Closing is not enough: a child that another test is starting has a copy of the descriptor.
+            socket::shutdown(listener.as_raw_fd(), socket::Shutdown::Read)
+                .expect("it stops listening");
             let _ = thread.join();
         }
     }
@@ -253,20 +257,20 @@ impl FakeBroker {
         let mut state = self.lock();
         (state.is_stopped, state.stop_acking_after) = (false, None);
         let listener = TcpListener::bind(self.address).expect("the reserved port");
-        let shared = self.shared.clone();
+        let (shared, accepting) = (self.shared.clone(), listener.try_clone().expect("a copy"));
         let thread = thread::spawn(move || {
-            for socket in listener.incoming().flatten() {
+            for socket in accepting.incoming() {
                 let mut state = shared.lock();
                 if state.is_stopped {
                     return;
                 }
-                if !state.closed {
+                if let (Ok(socket), false) = (socket, state.closed) {
                     let (number, shared) = (state.open_session(&socket), shared.clone());
                     thread::spawn(move || session::serve(&socket, number, &shared));
                 }
             }
         });
-        *self.accept_thread.lock().expect("a lock") = Some(thread);
+        *self.listener.lock().expect("a lock") = Some((listener, thread));
     }
 
     /// Returns the address as text.

@@ -96,10 +96,17 @@ impl Disk for RealDisk {
     }
 }
 
-/// A lock that is released when its file is closed.
-struct RealLock(#[expect(dead_code, reason = "held, never used")] File);
+/// A lock on a file, which is released when this value is dropped or the process ends.
+struct RealLock(File);
 
 impl DiskLock for RealLock {}
+
+impl Drop for RealLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread is starting has a copy of the descriptor (flock(2)).
+        let _ = self.0.unlock();
+    }
+}
 
 struct RealFile(File);
 
@@ -151,6 +158,16 @@ impl DiskFile for RealFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lock_is_released_although_its_descriptor_has_a_copy() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let lock = RealLock(file.as_file().try_clone().expect("a copy"));
+        lock.0.lock().expect("locked");
+        assert!(RealDisk.lock(file.path()).is_err());
+        drop(lock);
+        assert!(RealDisk.lock(file.path()).is_ok());
+    }
 
     #[test]
     fn seek_data_skips_preallocated_space_but_not_written_data() {
