@@ -252,7 +252,8 @@ fn the_last_samples_are_sent_or_spooled_at_shutdown() {
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
     broker.lock().stop_acking_after = Some(0);
-    wait_for_after(&broker, now_ms() + 500);
+    let acknowledged = broker.records().len();
+    wait_until("unacknowledged samples", || broker.records().len() >= acknowledged + 8);
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().code(), Some(0));
     let ended = broker.records().iter().map(StoredRecord::ts).max().expect("samples");
