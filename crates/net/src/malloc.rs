@@ -18,8 +18,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// memory to the system. Returning memory is slow while many connections are opened and closed.
 const CHURN_THRESHOLD: u64 = 256;
 
-/// How many times in a row that is postponed. A flood of connections need not end, and fragments the heap meanwhile.
-const POSTPONEMENTS_MAX: u32 = 5;
+/// Memory is returned in any case once this many connections have ended. A flood of connections need not end, and each
+/// of them fragments the heap further.
+const UNTRIMMED_CONNECTIONS_MAX: u64 = 4_096;
 
 /// The number of connections of all kinds that have ended.
 static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
@@ -50,16 +51,16 @@ pub(crate) fn record_connection_closed() {
 
 /// Returns unused memory to the system after connections have closed. Runs forever.
 pub async fn trim_periodically() {
-    let (mut previous, mut trimmed, mut postponements) = (0, 0, 0);
+    let (mut previous, mut trimmed) = (0, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let closed = CLOSED_CONNECTIONS.load(Ordering::Relaxed);
-        if closed - previous >= CHURN_THRESHOLD && postponements < POSTPONEMENTS_MAX {
-            postponements += 1;
-        } else if closed != trimmed {
+        let threshold =
+            if closed - previous < CHURN_THRESHOLD { 1 } else { UNTRIMMED_CONNECTIONS_MAX };
+        if closed - trimmed >= threshold {
             // Runs on a blocking thread, so that other tasks can continue. Nothing can be done about a failure.
             let _ = tokio::task::spawn_blocking(trim).await;
-            (trimmed, postponements) = (closed, 0);
+            trimmed = closed;
         }
         previous = closed;
     }
