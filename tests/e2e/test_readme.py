@@ -117,7 +117,7 @@ class TestFromSource:
             wait_for(lambda: HOST_TOPICS <= {record["topic"] for record in last("metrics/docker/#")})
             assert len(http("http://localhost:7070/cluster").json()["brokers"]) == 3
             # A target adds neither a host, nor a second scraper.
-            wait_for(lambda: last("metrics/series/node/+/node_load1/+"))
+            wait_for(lambda: http("http://localhost:7070/api/v1/query?query=node_load1").json()["data"]["result"])
             assert len(last("metrics/docker/+/cpu")) == 2
             assert len(last("metrics/series/node/+")) == 1
             up.send_signal(signal.SIGINT)
