@@ -14,7 +14,9 @@ use tempfile::TempDir;
 
 use crate::broker::READY_LOG_TEXT;
 use crate::http::{get, post, try_http};
-use crate::{BrokerProcess, FetchedRecord, LineClient, free_port, wait_until};
+use crate::{
+    BrokerProcess, FetchedRecord, LONG_TIMEOUT, LineClient, free_port, wait_until, wait_within,
+};
 
 /// A cluster of broker processes, which are killed on drop.
 pub struct Cluster {
@@ -180,11 +182,17 @@ impl Cluster {
     }
 
     /// Sends a broker an admin request. Returns the status and the text of its response.
+    ///
+    /// The request is repeated while the broker asks for that. On a busy host, a leadership transfer can fail and be
+    /// retried, so that the removal of a broker takes longer than one request waits.
     pub fn post(&self, id: u64, path: &str, body: &Value) -> (u16, String) {
-        let (status, response) = post(self.nodes[&id].http, path, &body.to_string());
-        let response: Value = serde_json::from_str(&response).expect(&response);
-        let field = if status == 200 { "done" } else { "error" };
-        (status, response[field].as_str().expect("a text").to_owned())
+        wait_within(LONG_TIMEOUT, &format!("{path} {body} is complete"), || {
+            let (status, response) = post(self.nodes[&id].http, path, &body.to_string());
+            let response: Value = serde_json::from_str(&response).expect(&response);
+            let field = if status == 200 { "done" } else { "error" };
+            let text = response[field].as_str().expect("a text");
+            (!text.contains("repeat this request to wait again")).then(|| (status, text.to_owned()))
+        })
     }
 
     /// Sends a broker an admin request, and checks that it succeeds.
