@@ -165,7 +165,7 @@ async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
     metadata_barrier(store).await?;
     if store.is_removed(broker) {
         // The broker was removed by an earlier request. Wait until the removal is complete.
-        wait_until_removed(store, broker).await?;
+        remove_and_wait(store, broker).await?;
         return Ok(removed_message(broker));
     }
     let info = find_broker(store, broker)?;
@@ -281,9 +281,7 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
         check_quorum_without(store, dead).await.map_err(StoreError::Refused)?;
     }
     let hint = register_broker(store, broker, peer).await?;
-    if !is_already_replaced {
-        remove_and_wait(store, dead).await?;
-    }
+    remove_and_wait(store, dead).await?;
     Ok(format!("broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"))
 }
 
@@ -513,14 +511,12 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
 }
 
 /// Removes a broker and waits until no Raft group depends on it. The leader of each group removes the broker from the
-/// group's voters. If the removed broker leads a group itself, it transfers the leadership.
+/// group's voters. If the removed broker leads a group itself, it transfers the leadership. A repeated request only waits.
 async fn remove_and_wait(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
-    store.metadata.write(&MetadataCommand::RemoveBroker { broker: broker.0 }).await?;
-    store.events.warn("control", format!("broker {broker} is removed from the cluster"));
-    wait_until_removed(store, broker).await
-}
-
-async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
+    if !store.is_removed(broker) {
+        store.metadata.write(&MetadataCommand::RemoveBroker { broker: broker.0 }).await?;
+        store.events.warn("control", format!("broker {broker} is removed from the cluster"));
+    }
     let is_member = |status: &GroupStatus| {
         status.leader == Some(broker.0)
             || status.voters.contains(&broker.0)
