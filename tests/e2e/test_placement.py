@@ -108,26 +108,27 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
     wait_for(lambda: gauge() == "0")
 
 
-def test_a_repeated_replace_succeeds_only_when_no_group_depends_on_the_lost_broker(start_cluster):
+def test_a_repeated_removal_succeeds_only_when_no_group_depends_on_the_lost_broker(start_cluster):
     cluster = start_cluster(5, auth=True)
     create_stream(cluster, "logs", "--partitions=20")
     cluster.wait_until_balanced()
     cluster[5].kill()
 
-    def replace():
-        cluster[1].http("/cluster/replace", json={"dead": 5, "id": 6, "peer": "127.0.0.1:9"})
-        return cluster[1].http("/cluster").json()
+    def dependent_groups(path, **body):
+        wait_for(lambda: cluster[1].http(path, json=body), 120)
+        return [group["group"] for group in cluster[1].http("/cluster").json()["groups"] if 5 in group["voters"]]
 
     log = cluster[1].process.output
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        view = pool.submit(wait_for, replace, timeout=120)
+        replace = pool.submit(dependent_groups, "/cluster/replace", dead=5, id=6, peer="127.0.0.1:9")
         wait_for(lambda: "broker 5 is removed from the cluster" in log(), interval=0.01)
         # The partitions on both brokers lose their majority, so the first request times out.
         cluster[4].kill()
         requests = log().count("requested: replace")
-        wait_for(lambda: view.done() or log().count("requested: replace") > requests)
+        decommission = pool.submit(dependent_groups, "/cluster/decommission", id=5)
+        wait_for(lambda: replace.done() or log().count("requested: replace") > requests)
         cluster[4].start()
-        assert [group["group"] for group in view.result()["groups"] if 5 in group["voters"]] == []
+        assert (replace.result(), decommission.result()) == ([], [])
 
 
 def test_a_new_broker_gets_its_data_at_the_rate_and_a_decommission_can_be_cancelled(start_cluster):

@@ -211,6 +211,7 @@ async fn set_decommissioning(
 ) -> ChangeResult {
     metadata_barrier(store).await?;
     if is_decommissioning && store.is_removed(broker) {
+        remove_and_wait(store, broker).await?;
         return Ok(removed_message(broker));
     }
     if find_broker(store, broker)?.incarnation.is_empty() {
