@@ -22,9 +22,9 @@ pub const REPLAY_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum number of past events that are read. Docker retains 256.
 pub const PAST_EVENTS_MAX: usize = 1024;
 
-/// A query for a container's past events also covers this many milliseconds after the container exited. This margin is
-/// needed because Docker reports the `stop` event slightly after the container has exited.
-const STOP_AFTER_EXIT_MS: u64 = 1_000;
+/// A query for the events or the output of an exited container also covers this many milliseconds after its exit.
+/// The engine first reads the remaining output and cleans up, and only then creates the `die` and `stop` events.
+const EVENTS_AFTER_EXIT_MS: u64 = 5_000;
 
 /// The events about the previous exit of a restarted container are searched from this many milliseconds before that
 /// exit. The `oom` event comes shortly before it.
@@ -96,13 +96,11 @@ async fn inspect(
             // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
             // event, because `details` may already describe the restarted container.
             Some(exit) if with_logs && exit.action != EngineEventKind::Die(Some(0)) => {
-                // The container's start time is ignored if it is later than the time at which the container exited.
-                // That happens if the container has been started again.
-                let started_ms = details.started_ms.filter(|started| *started <= exit.ts_ms);
-                details.last_logs = client.last_logs(id, started_ms, exit.ts_ms).await;
+                details.last_logs = client.last_logs(id, details.started_ms, exit.ts_ms).await;
             }
             None if details.exited_abnormally() => {
-                let until_ms = details.finished_ms.map(|ms| ms.saturating_add(STOP_AFTER_EXIT_MS));
+                let until_ms =
+                    details.finished_ms.map(|ms| ms.saturating_add(EVENTS_AFTER_EXIT_MS));
                 let past =
                     past_events(client, id, details.started_ms.unwrap_or_default(), until_ms)
                         .await?;
@@ -113,35 +111,35 @@ async fn inspect(
         }
         // Without an event, the container may have exited while it was not watched.
         if let (None, Some(finished_ms)) = (cause, details.finished_ms) {
+            let mut output_until_ms = finished_ms.saturating_add(EVENTS_AFTER_EXIT_MS);
             if details.was_restarted() {
                 let since_ms = finished_ms.saturating_sub(OOM_BEFORE_EXIT_MS);
                 let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
-                details.previous_exit =
-                    last_exit(&past_events(client, id, since_ms, until_ms).await?);
+                let past = past_events(client, id, since_ms, until_ms).await?;
+                if let Some((die_ms, exit)) = last_exit(&past) {
+                    (output_until_ms, details.previous_exit) = (die_ms, Some(exit));
+                }
             }
             let has_failed =
                 details.is_failed() || details.previous_exit.is_some_and(|(code, _)| code != 0);
             if with_logs && has_failed {
-                let started_ms = details.started_ms.filter(|started| *started < finished_ms);
-                details.last_logs = client.last_logs(id, started_ms, finished_ms).await;
+                details.last_logs = client.last_logs(id, details.started_ms, output_until_ms).await;
             }
         }
     }
     Ok(ContainerData::Details(details))
 }
 
-/// Returns the code of the last exit among a container's events, and whether it was an OOM kill.
-fn last_exit(past: &[ContainerEvent]) -> Option<(i64, bool)> {
+/// Returns the time of the last `die` event among a container's events, with its code and whether it was an OOM kill.
+fn last_exit(past: &[ContainerEvent]) -> Option<(u64, (i64, bool))> {
     let mut runs = past.rsplit(|it| it.action == EngineEventKind::Start);
     runs.find_map(|run| {
-        let code = run.iter().find_map(|it| match it.action {
-            EngineEventKind::Die(code) => code,
+        let (die_ms, code) = run.iter().find_map(|it| match it.action {
+            EngineEventKind::Die(code) => Some((it.ts_ms, code?)),
             _ => None,
         })?;
-        Some((
-            code,
-            code == EXIT_CODE_SIGKILL && run.iter().any(|it| it.action == EngineEventKind::Oom),
-        ))
+        let has_oom_event = run.iter().any(|it| it.action == EngineEventKind::Oom);
+        Some((die_ms, (code, code == EXIT_CODE_SIGKILL && has_oom_event)))
     })
 }
 

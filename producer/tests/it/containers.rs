@@ -184,6 +184,17 @@ fn a_crash_looping_container_is_restarting_and_counted() {
 }
 
 #[test]
+fn a_container_that_crashes_at_once_has_its_output() {
+    let Some((dir, broker)) = set_up() else { return };
+    let running = Container::run("running", &[], "sleep 600");
+    let _producer = start_producer(&broker, dir.path());
+    wait_for(&broker, &running.topic("metrics", "/state"), |_| true);
+    let failing = Container::run("at-once", &[], "echo fatal error; exit 5");
+    let die = wait_for(&broker, &failing.topic("events", ""), |event| event["event"] == "die");
+    assert_eq!(die["last_output"], "fatal error", "{die}");
+}
+
+#[test]
 fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
     let Some((dir, broker)) = set_up() else { return };
     let _producer = start_producer(&broker, dir.path());
@@ -216,11 +227,13 @@ fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
 #[test]
 fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
     let Some((dir, broker)) = set_up() else { return };
-    // Each container fails once, when the file /fail appears.
+    // Each container fails once, when the file /fail appears. The first `seq` makes a restarted container print more
+    // lines than an event has. The engine is still reading the lines of the second when the container exits.
     let run = |name, flags: &[&str], fail: &str| {
-        let wait = "until [ -e /fail ]; do sleep 0.2; done; rm /fail";
-        Container::run(name, flags, &format!("{wait}; echo fatal error; {fail}"))
+        let wait = "seq 20; until [ -e /fail ]; do sleep 0.2; done; rm /fail";
+        Container::run(name, flags, &format!("{wait}; seq 2000; echo fatal error; {fail}"))
     };
+    let output: String = (1992..=2000).map(|number| format!("{number}\n")).collect();
     let limited = ["--restart=always", "--memory=32m", "--memory-swap=32m"];
     let cases = [
         (run("missed-crash", &["--restart=always"], "exit 4"), 4, "running 1"),
@@ -245,7 +258,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         wait_for(&broker, &container.topic("metrics", "/state"), |state| state["failed"] == 1);
         assert_eq!((&die["exit_code"], &die["failed"]), (&(*code).into(), &1.into()), "{die}");
         assert_eq!(die["oom_killed"], u8::from(*code == 137), "{die}");
-        assert_eq!(die["last_output"], "fatal error", "{die}");
+        assert_eq!(die["last_output"], format!("{output}fatal error"), "{die}");
     }
 }
 

@@ -142,7 +142,7 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
 }
 
 #[test]
-fn the_last_output_is_read_with_and_without_frames_for_the_exact_run() {
+fn the_last_output_of_a_run_is_read_with_and_without_frames() {
     let pieces = ["starting\n", "\u{1b}[31mfatal:\u{1b}[0m no such\tfile\r\n", "\n"];
     for (tty, body, expected) in [
         (false, frames(&pieces), "starting\nfatal: no such file"),
@@ -156,7 +156,8 @@ fn the_last_output_is_read_with_and_without_frames_for_the_exact_run() {
         let die = fixture.wait_for_event("die");
         assert_eq!(die["last_output"], expected);
         let requests = fixture.engine.requests();
-        let range = "&since=1795656036.466&until=4000000000.250999999&";
+        // The range begins a second before the start of the container.
+        let range = "&since=1795656035.466&until=4000000000.250999999&";
         assert!(requests.iter().any(|request| request.contains(range)), "{requests:?}");
     }
 }
