@@ -247,8 +247,8 @@ def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
     means = [float(text.rstrip("%")) for text in page.locator("table.usage td:nth-child(2)").all_inner_texts()]
     assert len(means) > 3 and means[0] > 0 and means == sorted(means, reverse=True)
 
-    expect(row(page, "/mnt/media")).to_contain_text(re.compile(r"95\.0%.*in (5 d|4 d 2\d h)"))
-    expect(row(page, "63.4%")).to_contain_text(re.compile("183 GiB.*500 GiB.*not within a year"))
+    file_systems = [r"^/mnt/media.*95\.0%.*in (5 d|4 d 2\d h)", r"^/63\.4%183 GiB500 GiB.*not within a year"]
+    expect(page.locator(".file-systems tbody tr")).to_have_text([re.compile(text) for text in file_systems])
     expect(chart(page, "Disk space used").locator(".legend li")).to_have_text(["/ 63.4%", "/mnt/media 95.0%"])
     expect(chart(page, "Temperatures").locator(".legend")).to_contain_text(re.compile(r"nvme 4\d.* °C"))
     expect(chart(page, "Swap")).to_contain_text("212 MiB of 4.00 GiB")
