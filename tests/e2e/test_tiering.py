@@ -104,7 +104,9 @@ def test_old_records_and_samples_move_to_s3_and_an_outage_loses_nothing(processe
         assert results(query(broker))[0]["value"][1] == "10"
         broker.http("/api/series/flush", b"")
     wait_until_uploaded(cluster)
-    wait_for(lambda: len(s3.keys(".block")) == 7, what="the replicas share one object for each old day")
+    # One more day becomes old if midnight passes during the test.
+    old_days = lambda: 7 + int(time.time()) * 1000 // DAY_MS - now_ms // DAY_MS  # noqa: E731
+    wait_for(lambda: len(s3.keys(".block")) == old_days(), what="the replicas share one object for each old day")
     old_date = time.strftime("%F", time.gmtime(now_ms / 1000 - 5 * 86_400))
     wait_for(lambda: not list(tmp_path.glob(f"broker*/*/{old_date}*")))
     assert_readable(cluster[2], range(count))

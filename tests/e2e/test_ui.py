@@ -198,7 +198,8 @@ def test_a_container_has_charts_with_limits_and_a_cursor(history_page):
     expect(page.locator(".cursor")).to_have_count(0)
     page.locator(".plot").first.press("ArrowLeft")
     expect(cursors).to_have_count(6)
-    expect(page.locator(".current-value").first).to_have_text(re.compile(r"^\d+:\d+:\d+"))
+    # Just after midnight, the time of the cursor has a date.
+    expect(page.locator(".current-value").first).to_have_text(re.compile(r"^(\d+ \w+ )?\d+:\d+:\d+"))
 
 
 @uses_history
