@@ -32,18 +32,11 @@ def single_broker(start_cluster):
     return start_cluster(kafka=True, mqtt=True)
 
 
-def coordinator(broker):
-    """Returns the leader of the metadata, which coordinates all groups."""
-    return next(group["leader"] for group in broker.http("/cluster").json()["groups"] if group["group"] == "metadata")
-
-
 @pytest.fixture
 def cluster(start_cluster):
     """A cluster of three brokers."""
     cluster = start_cluster(3, kafka=True, mqtt=True)
-    # The coordinator moves to the last broker some seconds after the start. librdkafka's admin client does not follow
-    # it, and neither does a consumer of aiokafka that is being closed.
-    wait_for(lambda: all(coordinator(broker) == 3 for broker in cluster), what="broker 3 is the coordinator")
+    cluster.wait_for_preferred_coordinator()
     return cluster
 
 
