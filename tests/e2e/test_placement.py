@@ -203,9 +203,13 @@ def test_replicas_follow_the_racks_and_are_drained_and_rebuilt(processes, akligh
         cluster.add(node_id, f"--rack=r{node_id % 3}")
     cluster.wait_until_balanced()
     assert all(sorted(it % 3 for it in replicas) == [0, 1, 2] for replicas in replicas_of(cluster[6], "logs"))
-    logs = lambda: sum(len(list(broker.data_dir.glob("partition_*"))) for broker in cluster)  # noqa: E731
-    view = cluster.wait_until_balanced()
-    wait_for(lambda: logs() == sum(len(g["voters"]) + len(g["learners"]) for g in view["groups"][1:]))
+
+    def has_one_log_for_each_replica():
+        # The members of a group are those of its last heartbeat, which can be from before the end of a move.
+        replicas = sum(len(g["voters"]) + len(g["learners"]) for g in cluster.wait_until_balanced()["groups"][1:])
+        return sum(len(list(broker.data_dir.glob("partition_*"))) for broker in cluster) == replicas
+
+    wait_for(has_one_log_for_each_replica)
 
     assert "is decommissioned" in cluster.admin("cluster", "decommission", 2, "--yes")
     assert cluster.brokers.pop(2).process.wait(60) is not None

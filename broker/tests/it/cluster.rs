@@ -44,14 +44,18 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
     assert_same(&cluster.records(2), &records);
     assert_same(&cluster.records(3), &records);
     for id in cluster.ids() {
-        let listing = cluster.connect(id).listing("CLUSTER");
+        // A leadership can move to the preferred broker between two requests.
+        let listing = wait_until("CLUSTER names the leaders of the cluster view", || {
+            let listing = cluster.connect(id).listing("CLUSTER");
+            let has_leader = |partition| {
+                let leader = cluster.agreed_leader(&format!("partition {partition}"));
+                let fields = ["PARTITION", &format!("{partition}"), &format!("{leader}")];
+                listing.iter().any(|line| line.split('|').take(3).eq(fields))
+            };
+            (0..2).all(has_leader).then_some(listing)
+        });
         let alive = listing.iter().filter(|l| l.starts_with("BROKER|") && l.ends_with("|alive"));
         assert_eq!(alive.count(), 3, "{listing:?}");
-        let leaders = ["partition 0", "partition 1"].map(|group| cluster.agreed_leader(group));
-        let lines: Vec<_> = listing.iter().filter(|l| l.starts_with("PARTITION|")).collect();
-        for (line, leader) in lines.iter().zip(leaders) {
-            assert_eq!(line.split('|').nth(2), Some(leader.to_string().as_str()), "{listing:?}");
-        }
     }
 }
 
