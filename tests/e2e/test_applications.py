@@ -245,6 +245,8 @@ def test_a_sparkplug_host_sees_no_break_in_the_sequence_of_an_edge_node(cluster,
     expect(("NBIRTH", 0, 0), ("DBIRTH", 1, 0), ("DBIRTH", 2, 0))
     report(300)
     leader.kill()
+    # A batch that is forwarded to the dead leader has an unknown result, which ends the node's connection.
+    wait_for(lambda: node_broker.leader() != leader.id)
     report(300)
     restart(leader)
     with ThreadPoolExecutor() as pool:

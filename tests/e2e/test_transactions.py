@@ -196,7 +196,7 @@ def test_other_protocols_and_rules_see_only_committed_records(start_cluster, pro
     alerts = wait_for(lambda: payloads(cluster[1], "alerts/load-high/#"))
     assert json.loads(alerts[0])["value"] == 555
     wait_for(lambda: subscriber.numbers() == [1, 2, 3, 555])
-    lines = wait_for(lambda: "555" in events.output() and events.output().splitlines())
+    lines = wait_for(lambda: '"555"' in events.output() and events.output().splitlines())
     assert [json.loads(line[5:])["data"] for line in lines if "offset" in line] == ["1", "2", "3", "555"]
     assert read_with_kcat(cluster, "load") == ["1", "2", "3", "555"]
     assert read_with_kcat(cluster, "load", "read_uncommitted") == ["901", "1", "2", "902", "3", "555"]

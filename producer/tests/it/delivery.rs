@@ -202,7 +202,9 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
     first.kill();
     let mut second = ProducerProcess::start(&broker.name(), dir.path());
     let restarted = now_ms();
-    wait_until("some samples", || now_ms() > restarted + 2000);
+    second.collectors();
+    let started = now_ms();
+    wait_until("some samples", || now_ms() > started + 2000);
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
     let _third = ProducerProcess::start(&broker.name(), dir.path());
