@@ -54,10 +54,12 @@ fn a_directory_without_permission_is_named() {
         fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("set");
         // The program is copied, because it may be in a directory that only root can open, such as one
-        // under /root.
+        // under /root. If this process wrote the copy, a child of another test could inherit the open file, and
+        // the copy could not be run (ETXTBSY).
         let command = command(&locked.join("data"), &[]);
         let program = dir.path().join("broker");
-        fs::copy(command.get_program(), &program).expect("copied");
+        let copied = Command::new("cp").arg(command.get_program()).arg(&program).status();
+        assert!(copied.expect("cp is installed").success());
         let mut as_nobody = Command::new(program);
         as_nobody.args(command.get_args());
         std::os::unix::process::CommandExt::uid(&mut as_nobody, 65534);
