@@ -163,6 +163,8 @@ async fn check_unfinished(
     store: &Store,
     first_seen: &mut BTreeMap<(u64, bool), Instant>,
 ) -> Result<(), StoreError> {
+    // The marks are read first: a later one can belong to a transaction that `unfinished` shows as ongoing.
+    let marked: Vec<_> = store.marked_transactions.lock().iter().copied().collect();
     let unfinished: Vec<_> = store.metadata.state().transactions(|table| {
         table.unfinished().map(|(key, it)| (key.clone(), it.clone())).collect()
     });
@@ -182,11 +184,9 @@ async fn check_unfinished(
             overdue.push((key, producer));
         }
     }
-    let marked: BTreeSet<_> = {
-        let mut marked = store.marked_transactions.lock();
-        marked.retain(|number| first_seen.contains_key(&(*number, true)));
-        marked.iter().copied().collect()
-    };
+    let (marked, completed): (BTreeSet<_>, BTreeSet<_>) =
+        marked.into_iter().partition(|number| first_seen.contains_key(&(*number, true)));
+    store.marked_transactions.lock().retain(|number| !completed.contains(number));
     if !store.metadata.group().is_leader() {
         return Ok(());
     }
