@@ -131,6 +131,19 @@ def test_a_repeated_removal_succeeds_only_when_no_group_depends_on_the_lost_brok
         assert (replace.result(), decommission.result()) == ([], [])
 
 
+@pytest.mark.parametrize("named", [1, 2], ids=["through-another-broker", "through-itself"])
+def test_a_decommission_ends_only_when_no_group_depends_on_the_broker(start_cluster, named):
+    cluster = start_cluster(4, auth=True)
+    wait_for(lambda: cluster[1].http("/streams/series"))
+    cluster.wait_until_balanced()
+    flags = [f"--cluster-secret-file={cluster.secret_file}", f"--http=127.0.0.1:{cluster[named].http_port}"]
+    assert "is decommissioned" in run(cluster.program, "cluster", "decommission", 2, "--yes", *flags)
+    # Only a group's leader knows its members at once, so one view without the broker is enough.
+    views = [cluster[node_id].http("/cluster").json() for node_id in (1, 3, 4)]
+    dependent = [{g["group"] for g in view["groups"] if 2 in g["voters"] + g["learners"]} for view in views]
+    assert not set.intersection(*dependent)
+
+
 def test_a_new_broker_gets_its_data_at_the_rate_and_a_decommission_can_be_cancelled(start_cluster):
     cluster = start_cluster(3, "--rebalance-rate=2MiB")
     create_stream(cluster, "logs", "--partitions=4")

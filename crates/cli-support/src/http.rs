@@ -46,6 +46,11 @@ impl HttpArgs {
         self.session(self.addresses())
     }
 
+    /// Returns a client that tries further HTTP addresses (`host:port`) if none of the named brokers responds.
+    pub fn any_broker_or(&self, further: impl IntoIterator<Item = String>) -> HttpSession {
+        self.session(self.addresses().into_iter().chain(further).collect())
+    }
+
     /// Returns a client that never waits for a broker to start, for callers that poll.
     pub fn polling(&self) -> HttpSession {
         HttpSession { has_queried: true, ..self.any_broker() }

@@ -3,20 +3,23 @@
 use std::time::Duration;
 
 use aklight_cli_support::login;
-use aklight_protocol::api::ClusterView;
-use anyhow::bail;
+use aklight_protocol::api::{ClusterView, RaftGroupView};
+use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::json;
 
 use super::parse_broker_id;
 use super::status::fetch_status;
 use crate::confirmation::ConfirmationArgs;
-use aklight_cli_support::http::AdminArgs;
+use aklight_cli_support::http::{AdminArgs, HttpSession};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A broker applies the change a moment after the one that has accepted it. After this many polls, it has been cancelled.
 const POLLS_UNTIL_CANCELLED: u32 = 10;
+
+/// A removed broker leaves its last groups within seconds, unless one of them has no majority.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of partitions that fit into a line of progress.
 const LISTED_MOVES_MAX: usize = 3;
@@ -52,14 +55,16 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
         return common.output.done(&started);
     }
     let (mut shown, mut polls) = (String::new(), 0);
-    loop {
+    let members = loop {
         let progress = match fetch_status(&mut http).await {
             Err(error) if login::is_login_error(&error) => return Err(error),
             Err(error) => format!(
                 "{error:#}. The cluster continues; if only broker {broker} is named, add another to --brokers"
             ),
             Ok((_, view)) => {
-                let Some(member) = view.brokers.iter().find(|it| it.id == *broker) else { break };
+                let Some(member) = view.brokers.iter().find(|it| it.id == *broker) else {
+                    break view.brokers;
+                };
                 polls = if member.decommissioning { 0 } else { polls + 1 };
                 if polls == POLLS_UNTIL_CANCELLED {
                     bail!("the decommissioning of broker {broker} was cancelled");
@@ -72,10 +77,33 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
             shown = progress;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    };
+    // The removed broker stops by itself, and may be the only one that the user has named.
+    let others = members.into_iter().map(|it| it.http).filter(|address| !address.is_empty());
+    wait_until_unused(common.http.any_broker_or(others), *broker).await.with_context(|| {
+        format!(
+            "broker {broker} is removed, but some groups may still depend on it: keep it running until it stops by itself, or repeat this command with another broker in --brokers"
+        )
+    })?;
     common
         .output
         .done(&format!("broker {broker} is decommissioned, and its --data-dir is no longer needed"))
+}
+
+/// Waits until a removed broker has also left the groups that have a replica on every broker.
+async fn wait_until_unused(mut http: HttpSession, broker: u64) -> anyhow::Result<()> {
+    let is_member = |group: &RaftGroupView| {
+        group.leader == Some(broker)
+            || group.voters.contains(&broker)
+            || group.learners.contains(&broker)
+    };
+    let unused = async {
+        while fetch_status(&mut http).await?.1.groups.iter().any(is_member) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    tokio::time::timeout(REMOVAL_TIMEOUT, unused).await?
 }
 
 fn describe_progress(view: &ClusterView, broker: u64) -> String {
