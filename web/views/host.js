@@ -61,9 +61,15 @@ function fileSystemTable({ host, fileSystems, clockOffset }) {
   });
 }
 
-/** Returns a mark for each start of the host. Its uptime is then lower than in the step before. */
+/** Returns a mark for each start of the host. Its uptime is then lower than at the end of the step before. */
 function bootMarks(uptimes) {
-  const boots = uptimes.filter(([, , lowest], index) => (index === 0 ? lowest < 60 : lowest < uptimes[index - 1][3]));
+  let previous = 60;
+  const boots = uptimes.filter(([, , lowest, highest]) => {
+    const hasStarted = lowest < previous;
+    // In a step with a start, the highest uptime can be from before that start.
+    previous = hasStarted ? lowest : highest;
+    return hasStarted;
+  });
   return boots.map(([time]) => ({ time, kind: 'start', text: 'the host has started' }));
 }
 
