@@ -1,10 +1,10 @@
 //! `aklight cluster decommission`: drains a broker. The cluster does the work, so it continues if the command is interrupted.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aklight_cli_support::login;
 use aklight_protocol::api::{ClusterView, RaftGroupView};
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
 
@@ -49,40 +49,19 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
         confirmation.ask(async { Ok(prompt) }).await?;
     }
     let mut http = common.http.any_broker();
+    let (_, before) = fetch_status(&mut http).await?;
     let started =
         http.post("/cluster/decommission", &json!({ "id": broker, "cancel": cancel })).await?;
     if *no_wait || *cancel {
         return common.output.done(&started);
     }
-    let (mut shown, mut polls) = (String::new(), 0);
-    let members = loop {
-        let progress = match fetch_status(&mut http).await {
-            Err(error) if login::is_login_error(&error) => return Err(error),
-            Err(error) => format!(
-                "{error:#}. The cluster continues; if only broker {broker} is named, add another to --brokers"
-            ),
-            Ok((_, view)) => {
-                let Some(member) = view.brokers.iter().find(|it| it.id == *broker) else {
-                    break view.brokers;
-                };
-                polls = if member.decommissioning { 0 } else { polls + 1 };
-                if polls == POLLS_UNTIL_CANCELLED {
-                    bail!("the decommissioning of broker {broker} was cancelled");
-                }
-                describe_progress(&view, *broker)
-            }
-        };
-        if progress != shown {
-            anstream::eprintln!("{progress}");
-            shown = progress;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    };
     // The removed broker stops by itself, and may be the only one that the user has named.
-    let others = members.into_iter().map(|it| it.http).filter(|address| !address.is_empty());
-    wait_until_unused(common.http.any_broker_or(others), *broker).await.with_context(|| {
+    let others = before.brokers.into_iter().filter(|it| it.id != *broker && !it.http.is_empty());
+    let mut http = common.http.any_broker_or(others.map(|it| it.http));
+    wait_until_removed(&mut http, &before.cluster, *broker).await?;
+    wait_until_unused(&mut http, &before.cluster, *broker).await.with_context(|| {
         format!(
-            "broker {broker} is removed, but some groups may still depend on it: keep it running until it stops by itself, or repeat this command with another broker in --brokers"
+            "broker {broker} is removed, but groups may still depend on it: if it is running, keep it running until it stops by itself; to wait again, repeat this command and name another broker"
         )
     })?;
     common
@@ -90,20 +69,72 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
         .done(&format!("broker {broker} is decommissioned, and its --data-dir is no longer needed"))
 }
 
+/// Shows the progress until the broker is no longer a member of the cluster.
+async fn wait_until_removed(
+    http: &mut HttpSession,
+    cluster: &str,
+    broker: u64,
+) -> anyhow::Result<()> {
+    let (mut shown, mut polls) = (String::new(), 0);
+    loop {
+        let progress = match fetch_status(http).await {
+            Err(error) if login::is_login_error(&error) => return Err(error),
+            Err(error) => format!(
+                "{error:#}. The cluster continues; if only broker {broker} is named, add another to --brokers"
+            ),
+            Ok((_, view)) => {
+                check_cluster(http, &view, cluster)?;
+                let Some(member) = view.brokers.iter().find(|it| it.id == broker) else {
+                    return Ok(());
+                };
+                polls = if member.decommissioning { 0 } else { polls + 1 };
+                if polls == POLLS_UNTIL_CANCELLED {
+                    bail!("the decommissioning of broker {broker} was cancelled");
+                }
+                describe_progress(&view, broker)
+            }
+        };
+        if progress != shown {
+            anstream::eprintln!("{progress}");
+            shown = progress;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Waits until a removed broker has also left the groups that have a replica on every broker.
-async fn wait_until_unused(mut http: HttpSession, broker: u64) -> anyhow::Result<()> {
-    let is_member = |group: &RaftGroupView| {
+async fn wait_until_unused(
+    http: &mut HttpSession,
+    cluster: &str,
+    broker: u64,
+) -> anyhow::Result<()> {
+    let is_member = |group: &&RaftGroupView| {
         group.leader == Some(broker)
             || group.voters.contains(&broker)
             || group.learners.contains(&broker)
     };
-    let unused = async {
-        while fetch_status(&mut http).await?.1.groups.iter().any(is_member) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    };
-    tokio::time::timeout(REMOVAL_TIMEOUT, unused).await?
+    let started = Instant::now();
+    loop {
+        let (_, view) = fetch_status(http).await?;
+        check_cluster(http, &view, cluster)?;
+        let Some(group) = view.groups.iter().find(is_member) else { return Ok(()) };
+        ensure!(
+            started.elapsed() < REMOVAL_TIMEOUT,
+            "{} still has it as a member: check that a majority of the group's brokers is running",
+            group.group
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// An advertised address, such as one on loopback, can lead to another cluster from the user's host.
+fn check_cluster(http: &HttpSession, view: &ClusterView, cluster: &str) -> anyhow::Result<()> {
+    ensure!(
+        view.cluster == cluster,
+        "{} belongs to another cluster: repeat this command, and name a broker that stays in the cluster",
+        http.address()
+    );
+    Ok(())
 }
 
 fn describe_progress(view: &ClusterView, broker: u64) -> String {
