@@ -277,15 +277,16 @@ def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
     assert max(lines.evaluate_all("all => all.map(p => p.getBBox().width / p.closest('svg').clientWidth)")) > 0.8
 
 
-def test_a_restart_of_a_host_is_marked_once(page, broker):
-    # A point covers five minutes of a day, so one point has samples from before and after this restart.
-    restart = now_ms() // 300_000 * 300_000 - 450_000
-    for ts in range(restart - 600_000, now_ms(), 30_000):
-        uptime = {"uptime_s": (ts - restart) % (1000 * data.HOUR) // 1000}
+def test_each_restart_of_a_host_is_marked_once(page, broker):
+    # A point covers five minutes of a day. The first two restarts begin adjacent points, and the last is within one.
+    first = now_ms() // 300_000 * 300_000 - data.HOUR // 2
+    starts = [data.BOOT_MS, first, first + 300_000, first + 1_050_000]
+    for ts in range(first - 600_000, now_ms(), 30_000):
+        uptime = {"uptime_s": min(ts - start for start in starts if start <= ts) // 1000}
         records = [(topic, key, payload | uptime) for topic, key, payload in data.records_at(ts, [], "restarted")]
         send(broker, data.as_late(records))
     go_to(page, "#/h/restarted?last=1440")
-    expect(chart(page, "CPU").locator(".plot .mark.start")).to_have_count(1)
+    expect(chart(page, "CPU").locator(".plot .mark.start")).to_have_count(3)
 
 
 @uses_history

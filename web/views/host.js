@@ -66,8 +66,8 @@ function bootMarks(uptimes) {
   let previous = 60;
   const boots = uptimes.filter(([, , lowest, highest]) => {
     const hasStarted = lowest < previous;
-    // In a step with a start, the highest uptime can be from before that start.
-    previous = hasStarted ? lowest : highest;
+    // In a step with a start, the highest uptime is from before that start, unless it is lower than the previous one.
+    previous = hasStarted && highest >= previous ? lowest : highest;
     return hasStarted;
   });
   return boots.map(([time]) => ({ time, kind: 'start', text: 'the host has started' }));
