@@ -71,7 +71,11 @@ def open_page(context, url):
             return page
         except Error as error:
             # Chromium aborts its requests whenever a container changes the host's networks. The error page of one
-            # attempt can then interrupt the next.
+            # attempt can then interrupt the next, and so can an earlier attempt or a reload that has succeeded.
+            if 'another navigation to "http' in error.message:
+                # A login link works only once, so it is not opened again.
+                page.wait_for_load_state()
+                return page
             causes = ("ERR_NETWORK_CHANGED", 'another navigation to "chrome-error:')
             if not any(cause in error.message for cause in causes) or time.monotonic() > deadline:
                 raise
