@@ -1,12 +1,13 @@
 //! `aklight cluster decommission`: drains a broker. The cluster does the work, so it continues if the command is interrupted.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use aklight_cli_support::login;
 use aklight_protocol::api::{ClusterView, RaftGroupView};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::parse_broker_id;
 use super::status::fetch_status;
