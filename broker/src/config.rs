@@ -17,7 +17,7 @@ use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_net::{ClientLimits, host_of};
 use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_store::transport::Peer;
-use aklight_store::{PlacementConfig, SeriesConfig, StoreConfig, TieringConfig};
+use aklight_store::{ElectionTimeout, PlacementConfig, SeriesConfig, StoreConfig, TieringConfig};
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use humantime::parse_duration;
@@ -144,6 +144,11 @@ pub struct BrokerArgs {
     /// as many as possible
     #[arg(long, env = "AKLIGHT_RACK", value_name = "NAME")]
     pub rack: Option<String>,
+
+    /// Raft's election timeout, from 250ms to 5s. A failed leader is replaced after about three times as long. Raise it
+    /// if leaders change on slow or overloaded hosts
+    #[arg(long, env = "AKLIGHT_ELECTION_TIMEOUT", default_value = "250ms", value_name = "DURATION", value_parser = parse_election_timeout)]
+    pub election_timeout: ElectionTimeout,
 
     /// How long a broker must be unreachable before its replicas are rebuilt on other brokers
     #[arg(long, env = "AKLIGHT_REPLICA_REBUILD_DELAY", default_value = "10m", value_name = "DURATION", value_parser = parse_duration)]
@@ -475,6 +480,7 @@ impl BrokerArgs {
                 age_us: (!self.retention.is_zero())
                     .then(|| self.retention.as_micros().try_into().unwrap_or(u64::MAX)),
             },
+            election_timeout: self.election_timeout,
             inflight_bytes_max: to_usize(self.max_inflight),
             series: self.series_config(),
             placement: PlacementConfig {
@@ -627,6 +633,12 @@ pub(crate) fn is_local(address: &str) -> bool {
 /// recognizes `::ffff:127.0.0.1`.
 pub(crate) fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
+}
+
+fn parse_election_timeout(text: &str) -> Result<ElectionTimeout, String> {
+    let timeout = humantime::parse_duration(text).ok().and_then(ElectionTimeout::new);
+    let range = ElectionTimeout::RANGE;
+    timeout.ok_or_else(|| format!("write a duration from {:?} to {:?}", range.start(), range.end()))
 }
 
 #[cfg(test)]

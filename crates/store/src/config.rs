@@ -6,7 +6,7 @@ use std::time::Duration;
 use aklight_common::BrokerId;
 use aklight_log::{LogOptions, Retention};
 
-use crate::replication::Peer;
+use crate::replication::{ElectionTimeout, Peer};
 use crate::series::SeriesConfig;
 
 /// The number of partitions of a new cluster, unless another number is configured.
@@ -21,6 +21,8 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// All brokers, this one included; empty in a cluster of one.
     pub peers: Vec<Peer>,
+    /// How soon the followers of a silent leader elect another one.
+    pub election_timeout: ElectionTimeout,
     /// The number of partitions of a new cluster, if the user chose one.
     pub partitions: Option<u32>,
     /// How logs are written.

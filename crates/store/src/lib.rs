@@ -70,6 +70,7 @@ pub use partition::retained::RETAIN_HEADER;
 pub use partition::sequences::GAPLESS_SUFFIX;
 pub use partition::{AppendOutcome, AppendResult};
 pub use queues::{DeliveredMessage, DeliveredMessages};
+pub use replication::ElectionTimeout;
 pub use series::SeriesConfig;
 pub use series::decode::TIME_WINDOW_MS;
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};

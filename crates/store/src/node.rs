@@ -241,7 +241,8 @@ impl Node {
         let data_dir = DataDir::open(disk, &config.data_dir, config.broker, cluster::random_id())?;
         let data_dir = Arc::new(data_dir);
         let transport = FaultyTransport { inner: transport, faults: rpc_handler.faults().clone() };
-        let peers = Arc::new(Peers::new(config.broker, Arc::new(transport)));
+        let peers = Peers::new(config.broker, Arc::new(transport));
+        let peers = Arc::new(peers.with_election_timeout(config.election_timeout));
         peers.set_transfer_rate(config.placement.transfer_bytes_per_second);
         let timestamps = Arc::new(TimestampGenerator::new(clock));
         let remote_storage = environment

@@ -21,9 +21,9 @@ use aklight_net::ClientLimits;
 use aklight_store::stats::WritePathCounts;
 use aklight_store::transport::{Peer, PeerHandler};
 use aklight_store::{
-    AdvertisedAddresses, ClusterView, FaultInjector, Node, NodeEnvironment, PeerRpcHandler,
-    PlacementConfig, SharedPeerRpcHandler, ShutdownReason, StoreConfig, StoreHandle, Telemetry,
-    TieringConfig,
+    AdvertisedAddresses, ClusterView, ElectionTimeout, FaultInjector, Node, NodeEnvironment,
+    PeerRpcHandler, PlacementConfig, SharedPeerRpcHandler, ShutdownReason, StoreConfig,
+    StoreHandle, Telemetry, TieringConfig,
 };
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -289,6 +289,7 @@ impl SimHost {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from(DATA_DIR),
             peers: self.peers.clone(),
+            election_timeout: ElectionTimeout::default(),
             partitions: Some(PARTITIONS),
             log: log_options(&self.sim),
             compression_enabled: true,

@@ -23,15 +23,9 @@ use crate::partition::Partitions;
 use crate::replication::{CampaignLimiter, GroupId, IdlePosition, PeerError, Peers, RpcKind};
 use crate::stats::Stats;
 
-/// The pause between two polls of a broker. It equals the heartbeat interval of an active group.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The same while the broker announces no group, so that no failover depends on the poll. It is shorter than the time for
-/// which a leader continues its heartbeats after an announcement.
+/// The pause between two polls of a broker that announces no group, so that no failover depends on the poll. It is
+/// shorter than the time for which a leader continues its heartbeats after an announcement.
 const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a poll may take. An active follower campaigns after about the same time without a heartbeat.
-const POLL_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The shortest time between two updates of the local replicas, each of which visits all of them.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -121,13 +115,15 @@ impl QuiescenceMonitor {
     }
 
     async fn poll(self: Arc<Self>, broker: BrokerId) {
+        // A poll replaces the heartbeats of an active group, so it has their interval and their timeout.
+        let interval = self.peers.election_timeout().heartbeat_interval();
+        let wait = self.peers.election_timeout().leader_timeout();
+
         loop {
             let known = self.others.lock().get(&broker).map(|announced| announced.generation);
             let response = async {
                 let (group, kind) = (GroupId::Metadata, RpcKind::IdleGroups);
-                from_json(
-                    &self.peers.call(broker, group, kind, to_json(&known)?, POLL_TIMEOUT).await?,
-                )
+                from_json(&self.peers.call(broker, group, kind, to_json(&known)?, wait).await?)
             };
             let has_changed = match response.await {
                 Ok(None) => false,
@@ -141,7 +137,7 @@ impl QuiescenceMonitor {
                 self.changed.notify_one();
             }
             let is_empty = self.others.lock().get(&broker).is_some_and(|it| it.groups.is_empty());
-            sleep(if is_empty { EMPTY_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+            sleep(if is_empty { EMPTY_POLL_INTERVAL } else { interval }).await;
         }
     }
 }

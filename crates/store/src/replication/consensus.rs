@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use openraft::{Config, Raft, SnapshotPolicy};
 
+use super::election_timeout::ElectionTimeout;
 use super::log_store::LogStore;
 use super::network::RaftClientFactory;
 use super::peers::Peers;
@@ -38,21 +39,24 @@ pub(super) async fn start_raft(
     is_electable: bool,
 ) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
     let network = RaftClientFactory { peers: peers.clone(), group: id, terms: terms.clone() };
-    let config = Arc::new(Config { enable_elect: is_electable, ..raft_config(id)? });
+    let config = Arc::new(Config {
+        enable_elect: is_electable,
+        ..raft_config(id, peers.election_timeout())?
+    });
     Raft::new(peers.me().0, config, network, store, state.clone()).await.map_err(io::Error::other)
 }
 
 /// Returns the configuration of openraft. Each message from the leader renews its lease on a follower for
-/// `election_timeout_max`. When the lease expires, the follower waits for a random election timeout and campaigns. So a
-/// leader that dies is replaced in 0.7 to 0.9 s, and four heartbeats in a row must be lost or late before a lease
-/// expires. A follower grants no vote during the lease, so an election needs an expired lease on a majority.
-fn raft_config(id: GroupId) -> io::Result<Config> {
+/// `election_timeout_max`. When the lease expires, the follower waits for a random election timeout and campaigns.
+/// A follower grants no vote during the lease, so an election needs an expired lease on a majority.
+fn raft_config(id: GroupId, timeout: ElectionTimeout) -> io::Result<Config> {
+    let heartbeat_ms = timeout.heartbeat_interval().as_millis() as u64;
     Config {
         cluster_name: id.to_string(),
-        heartbeat_interval: 100,
-        heartbeat_min_interval: Some(80),
-        election_timeout_min: 250,
-        election_timeout_max: 450,
+        heartbeat_interval: heartbeat_ms,
+        heartbeat_min_interval: Some(heartbeat_ms * 4 / 5),
+        election_timeout_min: timeout.shortest().as_millis() as u64,
+        election_timeout_max: timeout.lease().as_millis() as u64,
         enable_pre_vote: Some(true),
         // A restarted leader waits for the election timeout like any follower. Otherwise it would campaign at once and
         // without a pre-vote, and its higher term could depose the leader that has replaced it.

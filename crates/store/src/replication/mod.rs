@@ -26,6 +26,7 @@ mod backup;
 mod campaign_limiter;
 mod codec;
 mod consensus;
+mod election_timeout;
 mod error;
 mod group;
 mod inbound;
@@ -46,6 +47,7 @@ mod wire;
 
 pub use backup::LogRestorer;
 pub use campaign_limiter::CampaignLimiter;
+pub use election_timeout::ElectionTimeout;
 pub use error::{GroupError, unsupported_format_error};
 pub use group::{BootstrapMode, GroupConfig, GroupHealth, RaftGroup};
 pub use inbound::committed_entries;

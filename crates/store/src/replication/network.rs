@@ -35,10 +35,6 @@ use super::wire;
 /// sync, but does not exceed the duration of a few Raft elections.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a call waits for the response to one message. openraft's own limit is one heartbeat interval. That is too
-/// short on a host under load, where a response may come later and still be useful.
-const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The size of one snapshot chunk in bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
@@ -91,7 +87,10 @@ impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
 
 impl RaftClient {
     async fn call(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, RPCError<RaftTypes>> {
-        let response = self.peers.call(self.target, self.group, kind, body, CALL_TIMEOUT).await;
+        let response = self
+            .peers
+            .call(self.target, self.group, kind, body, self.peers.election_timeout().call_timeout())
+            .await;
         response.map_err(unreachable)
     }
 
@@ -161,7 +160,13 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
             }
             let responses = self
                 .peers
-                .stream(self.target, self.group, self.append_kind, bodies.boxed(), CALL_TIMEOUT)
+                .stream(
+                    self.target,
+                    self.group,
+                    self.append_kind,
+                    bodies.boxed(),
+                    self.peers.election_timeout().call_timeout(),
+                )
                 .await
                 .map_err(unreachable)?;
             Ok(decode_responses(responses, pending, self.terms.clone()).boxed())
@@ -203,7 +208,13 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         let sending = async {
             let mut responses = self
                 .peers
-                .stream(self.target, self.group, RpcKind::Snapshot, bodies, CALL_TIMEOUT)
+                .stream(
+                    self.target,
+                    self.group,
+                    RpcKind::Snapshot,
+                    bodies,
+                    self.peers.election_timeout().call_timeout(),
+                )
                 .await
                 .map_err(streaming_error)?;
             let mut last = Bytes::new();

@@ -17,6 +17,7 @@ use parking_lot::RwLock;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
+use super::election_timeout::ElectionTimeout;
 use super::transport::{
     Envelope, GroupId, Peer, PeerError, PeerTransport, ResponseStream, RpcKind, WIRE_VERSION,
 };
@@ -28,6 +29,7 @@ const THROTTLE_BURST: Duration = Duration::from_millis(10);
 pub struct Peers {
     me: BrokerId,
     transport: Arc<dyn PeerTransport>,
+    election_timeout: ElectionTimeout,
     directory: RwLock<PeerDirectory>,
     /// The rate at which this broker receives existing data for all its replicas together, in bytes per second.
     transfer_rate: AtomicU64,
@@ -46,10 +48,19 @@ impl Peers {
         Self {
             me,
             transport,
+            election_timeout: ElectionTimeout::default(),
             directory: RwLock::default(),
             transfer_rate: u64::MAX.into(),
             transfers_until: Mutex::new(Instant::now()),
         }
+    }
+
+    pub fn with_election_timeout(self, election_timeout: ElectionTimeout) -> Self {
+        Self { election_timeout, ..self }
+    }
+
+    pub const fn election_timeout(&self) -> ElectionTimeout {
+        self.election_timeout
     }
 
     pub fn set_transfer_rate(&self, bytes_per_second: u64) {

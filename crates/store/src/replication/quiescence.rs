@@ -33,20 +33,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a leader continues its heartbeats after the announcement. The followers learn of it within this time.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
 
-/// When an announcement ends, one follower campaigns at once and the others after this time. Their election timers have
-/// all expired, so they would otherwise split the vote.
-const CAMPAIGN_DELAY: Duration = Duration::from_millis(600);
-
-/// The time without a message of the leader after which a follower needs a permit. It is the length of the leader's lease,
-/// so the next update usually comes before the follower would campaign.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(450);
-
-/// How long a replica keeps its permit to campaign. That allows for several attempts.
-const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a leader that was quiescent waits for a majority to renew its lease. After that, Raft refuses the proposal.
-const LEASE_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The term and the index of the last entry of an idle group.
 pub type IdlePosition = (u64, u64);
 
@@ -137,7 +123,8 @@ impl RaftGroup {
 
     /// Allows a starting replica to campaign, after the time that it needs to learn whether its group is quiescent.
     pub fn allow_campaign_later(&self) {
-        let resuming = QuiescenceState::Resuming(Instant::now() + CAMPAIGN_DELAY);
+        let delay = self.peers.election_timeout().campaign_delay();
+        let resuming = QuiescenceState::Resuming(Instant::now() + delay);
         self.set_quiescence(&mut self.quiescence.lock(), resuming);
     }
 
@@ -156,10 +143,9 @@ impl RaftGroup {
         if self.activate()
             && let Some(raft) = self.raft()
         {
+            let wait = self.peers.election_timeout().call_timeout();
             // A failure is reported by the proposal that follows.
-            let _ =
-                Box::pin(timeout(LEASE_TIMEOUT, raft.ensure_linearizable(ReadPolicy::ReadIndex)))
-                    .await;
+            let _ = Box::pin(timeout(wait, raft.ensure_linearizable(ReadPolicy::ReadIndex))).await;
         }
     }
 
@@ -186,23 +172,26 @@ impl RaftGroup {
         use QuiescenceState::{
             Active, Announced, Campaigning, QuiescentFollower, QuiescentLeader, Resuming,
         };
+        let election_timeout = self.peers.election_timeout();
         let applied = self.state.applied_position();
         let mut state = self.quiescence.lock();
         let new = match (self.role(), *state) {
             // Leaving this state allows campaigns.
-            _ if self.is_below_floor() => Resuming(now + CAMPAIGN_DELAY),
+            _ if self.is_below_floor() => Resuming(now + election_timeout.campaign_delay()),
             (Role::Follower(leader), _) if applied.is_some() && announced(leader) == applied => {
                 QuiescentFollower(leader)
             }
             (_, QuiescentFollower(leader)) if !self.is_first_candidate(leader) => {
-                Resuming(now + CAMPAIGN_DELAY)
+                Resuming(now + election_timeout.campaign_delay())
             }
             (Role::Follower(_) | Role::NoLeader, Resuming(at)) if now < at => *state,
             (Role::Follower(_) | Role::NoLeader, _) if !self.has_leader_contact() => match *state {
                 Campaigning(_, until) if now < until => *state,
                 Campaigning(..) => Resuming(now),
                 _ => match self.quorum_status(reachable) {
-                    it if campaigns.try_acquire(it) => Campaigning(it, now + CAMPAIGN_TIMEOUT),
+                    quorum if campaigns.try_acquire(quorum) => {
+                        Campaigning(quorum, now + election_timeout.campaign_timeout())
+                    }
                     _ => Resuming(now),
                 },
             },
@@ -241,10 +230,11 @@ impl RaftGroup {
         }
     }
 
+    /// Whether the leader's lease lasts. After it, the next update usually comes before the follower would campaign.
     fn has_leader_contact(&self) -> bool {
         self.raft()
             .and_then(|raft| raft.server_metrics().borrow_watched().last_leader_contact)
-            .is_some_and(|at| at.elapsed() < LEADER_TIMEOUT)
+            .is_some_and(|at| at.elapsed() < self.peers.election_timeout().lease())
     }
 
     /// Whether every entry is committed, and every reachable replica has it.

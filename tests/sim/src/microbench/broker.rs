@@ -12,8 +12,8 @@ use aklight_log::{Log, LogOptions, MemoryDisk, Retention};
 use aklight_net::ClientLimits;
 use aklight_store::transport::{NoPeers, Peer};
 use aklight_store::{
-    AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, OpenLogFn, PeerRpcHandler, Store,
-    StoreConfig, Telemetry,
+    AdvertisedAddresses, ElectionTimeout, FaultInjector, Node, NodeEnvironment, OpenLogFn,
+    PeerRpcHandler, Store, StoreConfig, Telemetry,
 };
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
@@ -90,6 +90,7 @@ fn config(tail_cache_bytes: usize) -> StoreConfig {
         broker: ID,
         data_dir: PathBuf::from("/data"),
         peers: vec![Peer { id: ID, address: "here:7090".into() }],
+        election_timeout: ElectionTimeout::default(),
         partitions: None,
         log: LogOptions { tail_cache_bytes, ..no_fsync_options() },
         compression_enabled: false,
