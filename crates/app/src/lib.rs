@@ -4,6 +4,7 @@
 
 pub mod atomic_file;
 pub mod circuit_breaker;
+#[cfg(feature = "encryption")]
 pub mod encryption;
 pub mod file_mode;
 pub mod format;
