@@ -4,7 +4,8 @@
 #   docker build --target broker -t aklight-broker .
 #
 # Targets: broker, producer, consumer, stress, command, aklight. All images contain the same program. The file works
-# with the classic builder and with BuildKit.
+# with the classic builder and with BuildKit. `--build-arg PROFILE=dev` builds an unoptimized program, which takes a
+# fraction of the time.
 
 # ---- the workspace without its code --------------------------------------------------------
 # Keeps the manifests, and a stub of each file that can be the root of a target. The result does not change when code is
@@ -27,16 +28,21 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends gcc libc6-dev \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-# Without debug information, the program has a fifth of the size.
-ENV CARGO_PROFILE_RELEASE_DEBUG=0 CARGO_PROFILE_RELEASE_STRIP=true
+# Cargo's profile: release or dev.
+ARG PROFILE=release
+ENV CARGO_INCREMENTAL=0
 COPY --from=manifests /src .
 # Both cargo commands must be the same, because other flags would select other features.
-RUN cargo build --release --locked -p aklight -p aklight-stress
+RUN cargo build --profile "$PROFILE" --locked -p aklight -p aklight-stress
 COPY . .
 # cargo rebuilds a crate if a file is newer than the last build. Copied files keep their times, which are older
 # than the build of the stubs, so the files are touched.
 RUN find . -path ./target -prune -o -name '*.rs' -exec touch {} + \
- && cargo build --release --locked -p aklight -p aklight-stress
+ && cargo build --profile "$PROFILE" --locked -p aklight -p aklight-stress \
+ && mkdir bin \
+ && strip -o bin/aklight target/*/aklight \
+ && strip -o bin/stress target/*/stress \
+ && rm -r target
 
 # ---- the base of all images ---------------------------------------------------------------
 FROM debian:bookworm-slim AS runtime
@@ -54,7 +60,7 @@ RUN apt-get update \
       /app/keys/jobs-server /app/keys/jobs-worker \
  && chown 10001:10001 /app/data /app/offsets /app/spool /app/secret /app/keys/* \
  && chmod g+w /app/spool /app/data /app/keys/jobs-server
-COPY --from=build /src/target/release/aklight /usr/local/bin/
+COPY --from=build /src/bin/aklight /usr/local/bin/
 COPY deploy/docker/health /usr/local/bin/aklight-health
 # The license of Swagger UI, which the program contains, requires this notice.
 COPY LICENSE /usr/share/doc/aklight/
@@ -93,7 +99,7 @@ ENTRYPOINT ["aklight", "consumer"]
 # A producer that measures its own container, and a program that loads this container:
 #   docker-compose exec stress1 ./stress cpu 30
 FROM producer AS stress
-COPY --from=build /src/target/release/stress /app/stress
+COPY --from=build /src/bin/stress /app/stress
 # The container loads itself for twenty seconds at its start, so that `up stress1` alone triggers the alert. The
 # producer runs as the container's first process.
 ENTRYPOINT ["/bin/bash", "-c", "./stress cpu 20 & exec aklight producer \"$@\"", "stress1"]

@@ -15,6 +15,12 @@
 # The file follows the Compose specification. It works with docker-compose 1.29 and with `docker compose`.
 # It has no `version:` on purpose: the first does not need it, and the second warns about it.
 
+# All images share the stage that compiles the program, so it runs once. The default profile is that of `cargo run`,
+# which is not optimized. AKLIGHT_BUILD_PROFILE=release selects the optimized build, which takes several times as long.
+x-build: &build
+  context: .
+  args: { PROFILE: "${AKLIGHT_BUILD_PROFILE:-dev}" }
+
 # The settings of all containers. None needs a capability or a writable root file system, and only producer1
 # runs as root (the reason is given there). Data that must be kept is in named volumes.
 x-service: &service
@@ -36,7 +42,7 @@ x-service: &service
 #   docker-compose exec broker1 aklight cluster add 3@broker3:7090
 x-broker: &broker
   <<: *service
-  build: { context: ., target: broker }
+  build: { <<: *build, target: broker }
   # A broker with peers does not start without the secret. If an engine ignores this condition, `restart` tries again.
   depends_on: { keys: { condition: service_completed_successfully } }
 
@@ -59,7 +65,7 @@ x-brokers: &brokers "broker1:7000,broker2:7000,broker3:7000"
 # only avoids error messages in the first minute of the logs.
 x-producer: &producer
   <<: *service
-  build: { context: ., target: producer }
+  build: { <<: *build, target: producer }
   depends_on: [broker1, broker2, broker3]
 
 # With AKLIGHT_CA, a client uses TLS and accepts only the brokers of this cluster.
@@ -71,7 +77,7 @@ x-producer-environment: &producer-environment
 # The services that run a command and have no further work.
 x-command: &command
   <<: *service
-  build: { context: ., target: command }
+  build: { <<: *build, target: command }
   restart: "no"
   # producer1 does not watch them, so the web UI does not list them.
   labels: { aklight.enable: "false" }
@@ -79,7 +85,7 @@ x-command: &command
 # The jobs server and its workers. They connect to each other with mutual TLS, on ports that are not published.
 x-jobs: &jobs
   <<: *service
-  build: { context: ., dockerfile: crates/jobs/Dockerfile }
+  build: { <<: *build, dockerfile: crates/jobs/Dockerfile }
   profiles: [jobs]
   depends_on: [jobs-keys]
   # Programs may leave processes behind, which the first process of a container must reap.
@@ -205,7 +211,7 @@ services:
 
   consumer1:
     <<: *service
-    build: { context: ., target: consumer }
+    build: { <<: *build, target: consumer }
     depends_on: [broker1, broker2, broker3]
     environment:
       AKLIGHT_ID: consumer1
@@ -237,7 +243,7 @@ services:
   # runs for 20 seconds when the container starts, and on request.
   stress1:
     <<: *producer
-    build: { context: ., target: stress }
+    build: { <<: *build, target: stress }
     profiles: [stress]
     # A limit of its own, so that `./stress memory 30 600` uses more than 80 % of it.
     mem_limit: 700m

@@ -1,7 +1,7 @@
 # The settings that single.yml and agent.yml extend. This file is not started by itself.
 services:
   common:
-    build: ..
+    build: { context: .., args: { PROFILE: "${AKLIGHT_BUILD_PROFILE:-release}" } }
     image: aklight
     restart: unless-stopped
     # Docker's own init passes signals on and reaps orphaned processes.

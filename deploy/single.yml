@@ -14,7 +14,7 @@
 services:
   # Runs before each start, and exits.
   prepare:
-    build: { context: .., target: command }
+    build: { context: .., target: command, args: &build-args { PROFILE: "${AKLIGHT_BUILD_PROFILE:-release}" } }
     entrypoint: [aklight-prepare]
     user: "0:10001"
     read_only: true
@@ -72,7 +72,7 @@ services:
   # Creates the key of the jobs server, and exits.
   jobs-keys:
     profiles: [jobs]
-    build: { context: .., target: command }
+    build: { context: .., target: command, args: *build-args }
     entrypoint: [aklight-jobs-keys, jobs-server]
     depends_on: [aklight]
     read_only: true
@@ -84,7 +84,7 @@ services:
   # Serves `aklight sql` and runs jobs. It has no workers, so it opens no port.
   jobs:
     profiles: [jobs]
-    build: { context: .., dockerfile: crates/jobs/Dockerfile }
+    build: { context: .., dockerfile: crates/jobs/Dockerfile, args: *build-args }
     image: aklight-jobs
     container_name: aklight-jobs
     command: [server, --id=jobs1]

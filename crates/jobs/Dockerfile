@@ -13,7 +13,12 @@ WORKDIR /src
 COPY Cargo.toml ./
 COPY common common
 COPY crates crates
-RUN cargo install --locked --path crates/jobs --root /src --target-dir /tmp/target && rm -r /tmp/target
+# Cargo's profile: release or dev.
+ARG PROFILE=release
+ENV CARGO_INCREMENTAL=0
+RUN cargo install --profile "$PROFILE" --locked --path crates/jobs --root /src --target-dir /tmp/target \
+ && strip bin/aklight-jobs \
+ && rm -r /tmp/target
 
 FROM debian:bookworm-slim AS runtime
 # python3 and awk are for the programs of jobs. Build an image from this one if yours need more.

@@ -59,12 +59,20 @@ pub struct LogArgs {
 }
 
 impl LogArgs {
-    /// Sends this process's events to stderr from now on. Does nothing if this was already done.
+    /// Sends this process's events to stderr from now on. Does nothing if this was already done. Also logs it if
+    /// the program is not optimized.
     pub fn init(&self) {
         self.init_with_default("info");
+
+        if env!("OPT_LEVEL") == "0" {
+            tracing::info!(
+                "this is an unoptimized build, which is meant for a trial: for daily use, build with \
+                 `cargo build --release`, or with AKLIGHT_BUILD_PROFILE=release in Compose"
+            );
+        }
     }
 
-    /// Does the same as `init`, for commands that print a result. Unless a level is given, only warnings and errors are
+    /// Sets up logging for commands that print a result. Unless a level is given, only warnings and errors are
     /// logged.
     pub fn init_quiet(&self) {
         self.init_with_default("warn");

@@ -1,7 +1,7 @@
 """Fixtures of the tests that need Docker.
 
-The first stages of the Dockerfiles are built once a session: from the programs under test, or with `--build-images`
-from the sources. Each test builds the later stages with Compose, as a user does, and they share Docker's layer cache.
+The stage `build` of each Dockerfile is replaced by an image with the programs under test; `.ci/run --full` takes those
+from the real stage. Each test builds the later stages with Compose, as a user does, and they share Docker's cache.
 The images `aklight-e2e*` stay as that cache until a session has other programs.
 """
 
@@ -20,11 +20,6 @@ from support.shell import Shell
 
 # For each Dockerfile, the image that replaces its stage `build`.
 BUILD_IMAGES = {"Dockerfile": "aklight-e2e-build", "crates/jobs/Dockerfile": "aklight-e2e-jobs-build"}
-
-
-def pytest_addoption(parser):
-    option = parser.getgroup("aklight").addoption
-    option("--build-images", action="store_true", help="compile the programs in the images (100 CPU minutes)")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -63,22 +58,19 @@ def receiver(host_address):
 
 
 @pytest.fixture(scope="session")
-def build_stage(pytestconfig, tmp_path_factory):
-    """Returns a function that builds the stage `build` of a Dockerfile, which leaves `programs` in `directory`."""
+def build_stage(tmp_path_factory):
+    """Returns a function that builds the stage `build` of a Dockerfile, which leaves `programs` in /src/bin."""
 
-    def build(dockerfile, directory, *programs):
+    def build(dockerfile, *programs):
         image = BUILD_IMAGES[dockerfile]
         previous = run("docker", "images", "--quiet", image).split()
-        if pytestconfig.getoption("build_images"):
-            run("docker", "build", "-t", image, "-f", ROOT / dockerfile, "--target=build", ROOT, timeout=3 * 3600)
-        else:
-            context = tmp_path_factory.mktemp("programs")
-            (context / directory).mkdir(parents=True)
-            for program in programs:
-                run("strip", "-o", context / directory / program.name, program)
-            (context / "Dockerfile").write_text("FROM scratch\nCOPY src /src\n")
-            run("docker", "build", "-t", image, context)
-            shutil.rmtree(context)
+        context = tmp_path_factory.mktemp("programs")
+        (context / "src/bin").mkdir(parents=True)
+        for program in programs:
+            run("strip", "-o", context / "src/bin" / program.name, program)
+        (context / "Dockerfile").write_text("FROM scratch\nCOPY src /src\n")
+        run("docker", "build", "-t", image, context)
+        shutil.rmtree(context)
         if previous and previous != run("docker", "images", "--quiet", image).split():
             derived = run("docker", "images", "--format={{.Repository}}", f"{image.removesuffix('-build')}*").split()
             run("docker", "rmi", *previous, *(set(derived) - set(BUILD_IMAGES.values())), check=False)
@@ -89,13 +81,13 @@ def build_stage(pytestconfig, tmp_path_factory):
 @pytest.fixture(scope="session")
 def jobs_image(build_stage, jobs_program):
     """Allows a checkout to start the Compose profile `jobs`."""
-    build_stage("crates/jobs/Dockerfile", "src/bin", jobs_program)
+    build_stage("crates/jobs/Dockerfile", jobs_program)
 
 
 @pytest.fixture(scope="session")
 def new_checkout(tmp_path_factory, build_stage, programs):
     """Returns a function that copies the deployment files into a new directory, and returns that directory."""
-    build_stage("Dockerfile", "src/target/release", programs / "aklight", programs / "stress")
+    build_stage("Dockerfile", programs / "aklight", programs / "stress")
 
     def create():
         directory = tmp_path_factory.mktemp("checkout") / "aklight-e2e"
