@@ -142,14 +142,7 @@ impl ClusterAdmin {
                 (Some(true), new_broker) => {
                     self.succeeded += 1;
                     if let Some(id) = new_broker {
-                        let peers = hosts.iter().map(|host| host.id).chain([id]).map(peer);
-                        let mut host = SimHost::new(sim.clone(), id, peers.collect());
-                        for other in hosts.iter() {
-                            sim.net.set_link(id, other.id, Link::default());
-                            sim.net.set_link(other.id, id, Link::default());
-                        }
-                        host.start()?;
-                        hosts.push(host);
+                        start_new_host(id, sim, hosts)?;
                     }
                 }
                 _ => {}
@@ -206,6 +199,19 @@ impl ClusterAdmin {
         Ok(remaining
             .map(|host| format!("broker {}, which was removed, to stop being a voter", host.id)))
     }
+}
+
+/// Starts the host of a broker that was added to the cluster.
+pub fn start_new_host(id: u64, sim: &SimContext, hosts: &mut Vec<SimHost>) -> std::io::Result<()> {
+    let peers = hosts.iter().map(|host| host.id).chain([id]).map(peer);
+    let mut host = SimHost::new(sim.clone(), id, peers.collect());
+    for other in hosts.iter() {
+        sim.net.set_link(id, other.id, Link::default());
+        sim.net.set_link(other.id, id, Link::default());
+    }
+    host.start()?;
+    hosts.push(host);
+    Ok(())
 }
 
 /// Whether the broker `id` may still be a voter in any Raft group. Returns false only if one of the `views` knows the

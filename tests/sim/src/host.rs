@@ -27,6 +27,7 @@ use aklight_store::{
 };
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
+use tokio::sync::oneshot;
 use tokio::time::{Duration, Instant};
 
 use crate::clock::SimClock;
@@ -100,6 +101,7 @@ pub struct SimContext {
     /// How long brokers keep records, in microseconds.
     pub retention_us: u64,
     pub segment_bytes: u64,
+    pub election_timeout: ElectionTimeout,
     /// The object store, in a run in which replicas move and segments are uploaded.
     pub objects: Option<SimObjectStorage>,
     /// A broker that advertises no Kafka listener. While it leads the metadata, the others must agree on a coordinator.
@@ -289,7 +291,7 @@ impl SimHost {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from(DATA_DIR),
             peers: self.peers.clone(),
-            election_timeout: ElectionTimeout::default(),
+            election_timeout: self.sim.election_timeout,
             partitions: Some(PARTITIONS),
             log: log_options(&self.sim),
             compression_enabled: true,
@@ -494,6 +496,22 @@ impl SimHost {
         let Some(running) = &self.running else { return false };
         running.runtime.spawn(work(store));
         true
+    }
+
+    /// Like [`Self::spawn`], for a task with a result. Returns `None` if the broker is not serving.
+    pub fn request<F>(
+        &self,
+        work: impl FnOnce(StoreHandle) -> F,
+    ) -> Option<oneshot::Receiver<F::Output>>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let (sender, receiver) = oneshot::channel();
+        let is_serving = self.spawn(|store| {
+            let response = work(store);
+            async move { _ = sender.send(response.await) }
+        });
+        is_serving.then_some(receiver)
     }
 
     /// Returns the partitions that have a directory on the host's disk.

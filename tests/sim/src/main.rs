@@ -9,7 +9,7 @@ use aklight_common::clock::SystemClock;
 use aklight_sim::injected_bugs::InjectedBug;
 use aklight_sim::microbench::{self, HotPath};
 use aklight_sim::runner::{self, SeedBatch};
-use aklight_sim::simulation::{self, RunMode, RunSpec};
+use aklight_sim::simulation::{self, RunMode, RunSpec, Scenario};
 use aklight_sim::{entropy, frozen_clock, watchdog};
 use anyhow::{Context as _, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
@@ -44,6 +44,14 @@ struct Args {
     /// Run the seeds that have failed in the past, each in the mode in which it failed
     #[arg(long, group = "selection", conflicts_with_all = ["RunMode", "inject_bug"])]
     regressions: bool,
+
+    /// Run the selected seeds in every mode
+    #[arg(long, requires = "seeds", conflicts_with_all = ["RunMode", "inject_bug"])]
+    all_modes: bool,
+
+    /// Run the selected seeds with every scenario
+    #[arg(long, requires = "seeds", conflicts_with_all = ["RunMode", "inject_bug", "all_modes"])]
+    all_scenarios: bool,
 
     /// Start no more seeds after this number of minutes
     #[arg(long, conflicts_with = "seed")]
@@ -85,11 +93,24 @@ impl Args {
         bugs.filter(|bug| name == "all" || *name == bug.to_string()).collect()
     }
 
-    /// Returns a run for each selected seed.
+    /// Returns the selected modes.
+    fn modes(&self) -> Vec<RunMode> {
+        if self.all_modes {
+            RunMode::all()
+        } else if self.all_scenarios {
+            let scenarios = Scenario::value_variants().iter();
+            scenarios.map(|scenario| RunMode { scenario: Some(*scenario), ..self.mode }).collect()
+        } else {
+            vec![self.mode]
+        }
+    }
+
+    /// Returns a run for each selected seed in each selected mode.
     fn runs(&self, bug: Option<InjectedBug>) -> Vec<RunSpec> {
         let first = if self.random_seeds { SystemClock::shared().wall_us() } else { 1 };
         let seeds = self.seeds.clone().unwrap_or(first..=first + SEEDS_MAX - 1);
-        seeds.map(|seed| RunSpec { seed, mode: self.mode, bug }).collect()
+        let modes = self.modes();
+        seeds.flat_map(|seed| modes.iter().map(move |&mode| RunSpec { seed, mode, bug })).collect()
     }
 }
 

@@ -115,6 +115,7 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
         series,
         transactions,
         placement,
+        scenario,
     } = mode;
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
     args.extend(bug.into_iter().flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]));
@@ -126,6 +127,7 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
     args.extend(placement.then(|| "--placement".to_owned()));
     args.extend(series.then(|| "--series".to_owned()));
     args.extend(transactions.then(|| "--transactions".to_owned()));
+    args.extend(scenario.map(|scenario| format!("--scenario={scenario}")));
     args
 }
 
@@ -173,7 +175,7 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
             println!("  {line}");
         }
         println!(
-            "  to reproduce: cargo run --release -p aklight-sim -- {} --trace",
+            "  to reproduce: cargo run --profile sim -p aklight-sim -- {} --trace",
             args.join(" ")
         );
     }

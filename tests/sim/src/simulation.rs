@@ -8,6 +8,8 @@
 //! form the cluster ─▶ faults under load ─▶ heal ─▶ drain ─▶ audit ─▶ the oracle's report
 //! ```
 
+mod scenarios;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,6 +20,7 @@ use aklight_log::Fsync;
 use aklight_oracle::{Event, StreamOracle};
 use aklight_store::stats::WritePathCounts;
 use aklight_store::{ClusterView, StoreError, StoreHandle};
+pub use scenarios::Scenario;
 use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Duration, Instant};
@@ -113,6 +116,32 @@ pub struct RunMode {
     /// Begin with up to seven brokers, decommission them, rebuild the replicas of dead ones, and upload old segments
     #[arg(long)]
     pub placement: bool,
+    /// Follow this script instead of injecting random faults
+    #[arg(long, conflicts_with = "single_replica")]
+    pub scenario: Option<Scenario>,
+}
+
+impl RunMode {
+    /// Returns each mode with random faults, and the combinations of `placement` with the kinds of data that it moves.
+    #[must_use]
+    pub fn all() -> Vec<Self> {
+        let plain = Self::default();
+        let mut modes = vec![
+            plain,
+            Self { fsync_interval: true, ..plain },
+            Self { single_replica: true, ..plain },
+            Self { kafka_mqtt: true, ..plain },
+        ];
+        for base in [plain, Self { placement: true, ..plain }] {
+            modes.extend([
+                Self { queues: true, ..base },
+                Self { streams: true, ..base },
+                Self { series: true, ..base },
+                Self { transactions: true, ..base },
+            ]);
+        }
+        modes
+    }
 }
 
 /// Everything that determines a run.
@@ -194,6 +223,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         fsync,
         retention_us,
         segment_bytes,
+        election_timeout: mode.scenario.map(Scenario::election_timeout).unwrap_or_default(),
         broker_without_kafka: (has_transactions && !mode.single_replica && seed % 3 == 0)
             .then_some(1),
     };
@@ -203,7 +233,11 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         false if rng.one_in(3) => 5,
         false => 3,
     };
-    let brokers = if mode.single_replica { 1 } else { cluster_size };
+    let brokers = match mode.scenario {
+        Some(scenario) => scenario.brokers(seed),
+        None if mode.single_replica => 1,
+        None => cluster_size,
+    };
     let clients = crate::paused_runtime()?;
     let clients_started = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
@@ -233,11 +267,11 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         observed_terms: BTreeSet::new(),
         reassignments: BTreeSet::new(),
     };
-    simulation.simulate(brokers)
+    simulation.simulate(brokers, mode.scenario)
 }
 
 impl Simulation {
-    fn simulate(&mut self, brokers: u64) -> std::io::Result<RunReport> {
+    fn simulate(&mut self, brokers: u64, scenario: Option<Scenario>) -> std::io::Result<RunReport> {
         for from in 1..=brokers {
             for to in 1..=brokers {
                 self.sim.net.set_link(from, to, Link::default());
@@ -281,15 +315,12 @@ impl Simulation {
             }
         }
         self.start_clients();
-        let (shortest_us, longest_us) = match self.has_transactions {
-            true => TRANSACTION_FAULTS_US,
-            false if self.has_streams || self.has_series => STREAM_FAULTS_US,
-            false => FAULTS_US,
-        };
-        let until_us = self.now_us() + self.rng.between(shortest_us, longest_us);
-        while self.now_us() < until_us {
-            self.nemesis.step(&mut self.hosts, &self.sim)?;
-            self.tick()?;
+        if let Some(scenario) = scenario {
+            if let Err(error) = scenario.run(self) {
+                return Ok(self.report(vec![format!("scenario {scenario}: {error:#}")]));
+            }
+        } else {
+            self.inject_random_faults()?;
         }
         self.sim.trace.log(format_args!("HEAL"));
         self.nemesis.heal(&mut self.hosts, &self.sim)?;
@@ -340,6 +371,20 @@ impl Simulation {
         }
         extra.append(&mut self.progress.violations.lock());
         Ok(self.report(extra))
+    }
+
+    fn inject_random_faults(&mut self) -> std::io::Result<()> {
+        let (shortest_us, longest_us) = match self.has_transactions {
+            true => TRANSACTION_FAULTS_US,
+            false if self.has_streams || self.has_series => STREAM_FAULTS_US,
+            false => FAULTS_US,
+        };
+        let until_us = self.now_us() + self.rng.between(shortest_us, longest_us);
+        while self.now_us() < until_us {
+            self.nemesis.step(&mut self.hosts, &self.sim)?;
+            self.tick()?;
+        }
+        Ok(())
     }
 
     fn now_us(&self) -> u64 {
@@ -622,13 +667,11 @@ impl Simulation {
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
-        let (response, mut receiver) = oneshot::channel();
-        let work = |store| {
-            let make_request = make_request(store);
-            async move { _ = response.send(make_request.await) }
+        let host = self.rng.pick(&self.hosts);
+        let Some(mut receiver) = host.and_then(|host| host.request(make_request)) else {
+            self.tick()?;
+            return Ok(None);
         };
-        let Some(host) = self.rng.pick(&self.hosts) else { return Ok(None) };
-        host.spawn(work);
         for _ in 0..REQUEST_US_MAX / TICK_US {
             self.tick()?;
             match receiver.try_recv() {

@@ -1,0 +1,336 @@
+//! Scripted scenarios: a fixed sequence of failures and administrative changes, in place of the nemesis.
+//!
+//! The seed still decides the timing and what the clients do. The clients run throughout, and the usual audit follows.
+//! So every scenario also checks that no acknowledged record is lost, and that all replicas end up equal.
+
+use std::fmt;
+use std::time::Duration;
+
+use aklight_common::BrokerId;
+use aklight_protocol::api::{NewStream, RaftGroupView};
+use aklight_store::{ClusterChange, ClusterView, ElectionTimeout, StoreError, StoreHandle};
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::ValueEnum;
+use tokio::sync::oneshot;
+
+use super::Simulation;
+use crate::admin::start_new_host;
+use crate::host::{CrashKind, SimHost, peer};
+
+/// How long a scenario waits for a condition, in microseconds. A request to change the cluster ends after 15 seconds.
+const WAIT_US_MAX: u64 = 40_000_000;
+
+/// The interval between two checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A scripted run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Scenario {
+    /// The groups, leaders and replicas of a new cluster do not change after it has begun to serve clients
+    NewCluster,
+    /// With a longer election timeout, a paused leader stays the leader, and a dead one is still replaced
+    LongElectionTimeout,
+    /// Each broker dies in turn, catches up, and gets its groups back
+    RollingFailure,
+    /// More partitions lose their leader than may campaign at once
+    ManyElections,
+    /// The only broker is removed as soon as a second one can replace it
+    MoveToNewBroker,
+    /// Brokers are removed until one is left, which cannot be removed
+    ShrinkToOne,
+    /// A repeated removal succeeds only when no group depends on the lost broker
+    RepeatedRemoval,
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+impl Scenario {
+    /// Returns the number of brokers with which the cluster begins.
+    pub(super) const fn brokers(self, seed: u64) -> u64 {
+        match self {
+            Self::NewCluster => 3 + 2 * (seed % 2),
+            Self::MoveToNewBroker => 1,
+            Self::RepeatedRemoval => 5,
+            _ => 3,
+        }
+    }
+
+    pub(super) fn election_timeout(self) -> ElectionTimeout {
+        match self {
+            Self::LongElectionTimeout => {
+                ElectionTimeout::new(Duration::from_secs(2)).expect("it is in the range")
+            }
+            _ => ElectionTimeout::default(),
+        }
+    }
+
+    /// Runs the script. The error describes the expectation that was not met.
+    pub(super) fn run(self, simulation: &mut Simulation) -> Result<()> {
+        match self {
+            Self::NewCluster => new_cluster(simulation),
+            Self::LongElectionTimeout => long_election_timeout(simulation),
+            Self::RollingFailure => rolling_failure(simulation),
+            Self::ManyElections => many_elections(simulation),
+            Self::MoveToNewBroker => move_to_new_broker(simulation),
+            Self::ShrinkToOne => shrink_to_one(simulation),
+            Self::RepeatedRemoval => repeated_removal(simulation),
+        }
+    }
+}
+
+fn new_cluster(simulation: &mut Simulation) -> Result<()> {
+    let views: Vec<_> = simulation.hosts.iter().filter_map(SimHost::cluster).collect();
+    // A leadership would move five seconds after the start.
+    simulation.run_for(Duration::from_secs(8))?;
+
+    let after = simulation.view(1)?;
+    views.iter().try_for_each(|before| ensure_unchanged(before, &after))
+}
+
+fn long_election_timeout(simulation: &mut Simulation) -> Result<()> {
+    // The groups of the built-in streams become quiescent meanwhile.
+    simulation.run_for(Duration::from_secs(4))?;
+    let before = simulation.view(2)?;
+
+    simulation.host(1)?.pause();
+    simulation.run_for(Duration::from_secs(3))?;
+    simulation.host(1)?.resume();
+    simulation.run_for(Duration::from_secs(2))?;
+    ensure_unchanged(&before, &simulation.view(2)?)?;
+
+    simulation.fail_over(1, 2)
+}
+
+fn rolling_failure(simulation: &mut Simulation) -> Result<()> {
+    let leaders = |view: &ClusterView| Vec::from_iter(view.groups.iter().map(|group| group.leader));
+    let preferred = leaders(&simulation.view(1)?);
+
+    for id in 1..=3 {
+        simulation.fail_over(id, id % 3 + 1)?;
+        simulation.host(id)?.start()?;
+        simulation
+            .wait_for_view(id, "the preferred brokers lead", |view| leaders(view) == preferred)?;
+    }
+    Ok(())
+}
+
+fn many_elections(simulation: &mut Simulation) -> Result<()> {
+    // Each survivor may campaign in 32 of the 80 partitions that lose their leader.
+    simulation.create_stream(240)?;
+    simulation.wait_for_view(1, "broker 3 leads its share", |view| {
+        view.groups.iter().filter(|group| group.leader == Some(3)).count() >= 80
+    })?;
+
+    simulation.fail_over(3, 1)
+}
+
+fn move_to_new_broker(simulation: &mut Simulation) -> Result<()> {
+    simulation.wait_for_acks()?;
+    simulation
+        .change(1, ClusterChange::AddBroker { broker: BrokerId(2), peer: peer(2).address })?;
+    start_new_host(2, &simulation.sim, &mut simulation.hosts)?;
+    simulation.wait_for_view(2, "broker 2 serves clients", |_| true)?;
+
+    simulation.change_eventually(2, &ClusterChange::RemoveBroker(BrokerId(1)))?;
+    simulation.lose_host(1)?;
+    simulation.wait_for_acks()
+}
+
+fn shrink_to_one(simulation: &mut Simulation) -> Result<()> {
+    let remove = |id| ClusterChange::RemoveBroker(BrokerId(id));
+
+    simulation.lose_host(3)?;
+    simulation.change_eventually(1, &remove(3))?;
+    // A client repeats a request whose response was lost.
+    simulation.change(1, remove(3))?;
+    simulation.wait_for_groups(1, "two brokers vote", |group| group.voters == [1, 2])?;
+
+    simulation.change(1, remove(2))?;
+    simulation.wait_for_groups(1, "one broker votes", |group| group.voters == [1])?;
+
+    let error = simulation.change(1, remove(1)).err().context("the last broker was removed")?;
+    ensure!(matches!(error.downcast_ref(), Some(StoreError::Refused(_))), error);
+    simulation.wait_for_acks()
+}
+
+fn repeated_removal(simulation: &mut Simulation) -> Result<()> {
+    let lost = BrokerId(5);
+    let replace =
+        ClusterChange::ReplaceBroker { dead: lost, broker: BrokerId(6), peer: peer(6).address };
+    let changes =
+        [replace, ClusterChange::DecommissionBroker(lost), ClusterChange::RemoveBroker(lost)];
+    simulation.create_stream(20)?;
+    simulation.fail_over(lost.0, 1)?;
+    simulation.lose_host(lost.0)?;
+
+    let mut requests = vec![simulation.send_change(1, changes[0].clone())?];
+    simulation.wait_for_view(1, "broker 5 is removed", |view| {
+        view.brokers.iter().all(|broker| broker.id != lost.0)
+    })?;
+    // The partitions on both brokers lose their majority, so they cannot drop broker 5.
+    simulation.host(4)?.crash(CrashKind::Kill);
+    for change in &changes {
+        requests.push(simulation.send_change(1, change.clone())?);
+    }
+    for request in requests {
+        if let Ok(text) = simulation.response(request) {
+            bail!("a removal succeeded while partitions depend on the broker: {text}");
+        }
+    }
+
+    simulation.host(4)?.start()?;
+    for change in &changes {
+        simulation.change_eventually(1, change)?;
+        let groups = simulation.view(1)?.groups;
+        ensure!(
+            groups.iter().all(|group| !group.voters.contains(&lost.0)),
+            "broker 5 still votes: {groups:?}"
+        );
+    }
+    Ok(())
+}
+
+fn ensure_unchanged(before: &ClusterView, after: &ClusterView) -> Result<()> {
+    let describe = |group: &RaftGroupView| {
+        format!(
+            "{}: leader {:?}, term {}, voters {:?}",
+            group.group, group.leader, group.term, group.voters
+        )
+    };
+    let before: Vec<_> = before.groups.iter().map(describe).collect();
+    let after: Vec<_> = after.groups.iter().map(describe).collect();
+    ensure!(before == after, "the groups have changed from {before:?} to {after:?}");
+    Ok(())
+}
+
+type PendingResponse<T> = oneshot::Receiver<Result<T, StoreError>>;
+
+/// The steps of which scripts consist.
+impl Simulation {
+    fn host(&mut self, id: u64) -> Result<&mut SimHost> {
+        self.hosts
+            .iter_mut()
+            .find(|host| host.id == id)
+            .with_context(|| format!("there is no host {id}"))
+    }
+
+    fn view(&mut self, id: u64) -> Result<ClusterView> {
+        self.host(id)?.cluster().with_context(|| format!("broker {id} does not serve clients"))
+    }
+
+    fn run_for(&mut self, duration: Duration) -> Result<()> {
+        let until_us = self.now_us() + duration.as_micros() as u64;
+        while self.now_us() < until_us {
+            self.tick()?;
+        }
+        Ok(())
+    }
+
+    fn wait_until(
+        &mut self,
+        description: &str,
+        condition: impl Fn(&mut Self) -> bool,
+    ) -> Result<()> {
+        let deadline_us = self.now_us() + WAIT_US_MAX;
+        while !condition(self) {
+            ensure!(self.now_us() < deadline_us, "timed out waiting until {description}");
+            self.run_for(POLL_INTERVAL)?;
+        }
+        Ok(())
+    }
+
+    fn wait_for_view(
+        &mut self,
+        id: u64,
+        description: &str,
+        condition: impl Fn(&ClusterView) -> bool,
+    ) -> Result<()> {
+        self.wait_until(description, |simulation| {
+            simulation.view(id).is_ok_and(|view| condition(&view))
+        })
+    }
+
+    fn wait_for_groups(
+        &mut self,
+        id: u64,
+        description: &str,
+        condition: impl Fn(&RaftGroupView) -> bool,
+    ) -> Result<()> {
+        self.wait_for_view(id, description, |view| view.groups.iter().all(&condition))
+    }
+
+    fn wait_for_acks(&mut self) -> Result<()> {
+        let target = self.recorder.counts().acked + 200;
+        self.wait_until("more records are acknowledged", |simulation| {
+            simulation.recorder.counts().acked >= target
+        })
+    }
+
+    /// Cuts the power of a host, and waits until the broker `observer` sees the cluster work without it.
+    fn fail_over(&mut self, id: u64, observer: u64) -> Result<()> {
+        self.host(id)?.crash(CrashKind::PowerLoss);
+        self.wait_for_groups(observer, "all groups have a live leader", |group| {
+            group.leader.is_some_and(|leader| leader != id)
+        })?;
+        self.wait_for_acks()
+    }
+
+    /// Stops a host for the rest of the run.
+    fn lose_host(&mut self, id: u64) -> Result<()> {
+        let host = self.host(id)?;
+        host.crash(CrashKind::PowerLoss);
+        host.is_decommissioned = true;
+        Ok(())
+    }
+
+    fn send<T, F>(
+        &mut self,
+        id: u64,
+        request: impl FnOnce(StoreHandle) -> F,
+    ) -> Result<PendingResponse<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        self.host(id)?
+            .request(request)
+            .with_context(|| format!("broker {id} does not serve clients"))
+    }
+
+    fn response<T>(&mut self, mut pending: PendingResponse<T>) -> Result<T> {
+        self.wait_until("a broker responds", |_| !pending.is_empty())?;
+        Ok(pending.try_recv()??)
+    }
+
+    fn send_change(&mut self, id: u64, change: ClusterChange) -> Result<PendingResponse<String>> {
+        self.send(id, |store| async move { store.change_cluster(change).await })
+    }
+
+    fn change(&mut self, id: u64, change: ClusterChange) -> Result<String> {
+        let pending = self.send_change(id, change)?;
+        self.response(pending)
+    }
+
+    /// Repeats a request until it succeeds.
+    fn change_eventually(&mut self, id: u64, change: &ClusterChange) -> Result<()> {
+        self.wait_until(&format!("{change:?} succeeds"), |simulation| {
+            simulation.change(id, change.clone()).is_ok()
+        })
+    }
+
+    fn create_stream(&mut self, partitions: u32) -> Result<()> {
+        let stream = NewStream {
+            name: "logs".to_owned(),
+            topics: vec!["logs/#".to_owned()],
+            partitions: Some(partitions),
+            ..NewStream::default()
+        };
+        let pending =
+            self.send(1, |store| async move { store.create_stream(stream, false).await })?;
+        self.response(pending)
+    }
+}
