@@ -15,6 +15,7 @@ use std::time::Duration;
 use aklight_app::file_mode;
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS, EXIT_USAGE};
 use aklight_auth::Authenticator;
+use aklight_common::boxed;
 use aklight_common::clock::{SharedClock, SystemClock};
 use aklight_http as http;
 use aklight_kafka as kafka;
@@ -119,6 +120,7 @@ impl Broker {
     ///
     /// # Errors
     /// When the broker cannot start. The error says why, and what to do.
+    #[boxed]
     pub async fn start(
         config: BrokerConfig,
         clock: SharedClock,
@@ -254,6 +256,7 @@ impl Broker {
     }
 
     /// Shuts the broker down gracefully. No acknowledged record is lost, and pending replies are sent.
+    #[boxed]
     pub async fn shutdown(self) {
         let events = self.events;
         events.info("stop", "shutting down: sending pending responses");

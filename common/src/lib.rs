@@ -29,6 +29,14 @@ pub mod topic;
 pub mod tree;
 pub mod varint;
 
+/// Makes an `async fn` return a boxed future, which costs one allocation for each call.
+///
+/// The body of an `async fn` is compiled in every crate that awaits it, with all the async and generic code that it
+/// calls. A boxed function that is not generic is compiled once, in its own crate. So a function that other crates
+/// await has this attribute, unless it is called for each record. A parameter such as `Record<'_>` needs a
+/// named lifetime, which a reference among the parameters must have too.
+#[doc(hidden)]
+pub use async_recursion::async_recursion as boxed;
 pub use ids::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 pub use partition_offsets::PartitionOffsets;
 pub use pattern::{Pattern, PatternError};

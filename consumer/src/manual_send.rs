@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use aklight_app::file_mode;
 use aklight_app::format::format_time;
+use aklight_common::boxed;
 use aklight_common::clock::{SharedClock, SystemClock};
 use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::mpsc;
@@ -190,6 +191,7 @@ fn route<'a>(
 ///
 /// # Errors
 /// When a notification that failed cannot be stored. All notifications are then kept for the next attempt.
+#[boxed]
 pub async fn resend(
     dead_letters: &[DeadLetter],
     notifiers: &[Notifier],

@@ -2,10 +2,12 @@
 //! and the function that opens a connection.
 
 use std::net::{TcpStream, ToSocketAddrs};
+use std::pin::Pin;
 use std::process;
 use std::time::Duration;
 
 use aklight_client::{Client, ClientConfig, ClientError, default_http_address, parse_brokers};
+use aklight_common::boxed;
 use aklight_common::clock::{Clock as _, SystemClock};
 use anyhow::Context;
 use clap::error::ErrorKind;
@@ -121,11 +123,13 @@ impl AddressList {
 
 impl BrokerListArgs {
     /// Returns the configuration of a client.
+    #[boxed]
     pub async fn config(&self) -> anyhow::Result<ClientConfig> {
         config(self.line_addresses(), &self.login).await
     }
 
     /// Returns the configuration for commands that show records with their headers.
+    #[boxed]
     pub async fn config_with_headers(&self) -> anyhow::Result<ClientConfig> {
         Ok(ClientConfig { include_headers: true, ..self.config().await? })
     }
@@ -147,6 +151,7 @@ impl BrokerListArgs {
     }
 
     /// Connects to the first broker that responds. Waits for a broker that is starting.
+    #[boxed]
     pub async fn connect(&self) -> anyhow::Result<Client> {
         wait_for_broker(|| async { Ok(Client::connect(self.config().await?).await?) }).await
     }
@@ -154,6 +159,7 @@ impl BrokerListArgs {
 
 /// Returns the configuration of a client. The client's id is unique among all running commands. It begins with the id
 /// of the login key, because the broker accepts client ids with that prefix without an extra permission.
+#[boxed]
 pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Result<ClientConfig> {
     let config = ClientConfig::new(brokers.to_vec(), &format!("cli-{}", process::id()));
     Ok(ClientConfig { login: login.resolve(brokers).await?, prefixes_id: true, ..config })
@@ -205,6 +211,8 @@ pub fn is_listening(address: &str) -> bool {
 /// Runs an async command to completion. The runtime has only one thread, which is enough because
 /// commands mostly wait for the network.
 pub fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    // Without its type, the runtime's code is not compiled again for each command.
+    let command: Pin<Box<dyn Future<Output = _>>> = Box::pin(command);
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

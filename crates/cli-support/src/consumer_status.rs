@@ -8,7 +8,7 @@ use std::time::Duration;
 use aklight_app::format::format_time;
 use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, boxed};
 pub use aklight_consumer::status::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS};
 use serde_json::Value;
 
@@ -109,6 +109,7 @@ pub fn format_mute(mute: &Value) -> String {
 }
 
 /// Reads the state of all consumers. If a consumer seems inactive, waits a few seconds for its next record.
+#[boxed]
 pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
     let clock = SystemClock::new();
     let pattern = Pattern::new("consumers/+")?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use aklight_client::{AdminClient, ClientError, Method};
+use aklight_common::boxed;
 use anyhow::Context;
 use clap::Args;
 use serde_json::Value;
@@ -93,6 +94,7 @@ impl HttpSession {
     }
 
     /// Sends a query and returns the response.
+    #[boxed]
     pub async fn get(&mut self, path: &str) -> anyhow::Result<Value> {
         let response = self.send(|| self.admin.get(path)).await;
         self.has_queried = true;
@@ -100,6 +102,7 @@ impl HttpSession {
     }
 
     /// Sends a request that changes something, and returns the response.
+    #[boxed]
     pub async fn mutate(
         &self,
         method: Method,
@@ -111,11 +114,13 @@ impl HttpSession {
 
     /// Sends a GET request that receives queue messages. It is not idempotent, so it is never retried. The broker may
     /// wait up to `wait` before it responds.
+    #[boxed]
     pub async fn receive(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
         self.send(|| self.admin.mutate_with_wait(Method::GET, path, None, wait)).await
     }
 
     /// Sends a POST request. Returns the broker's description of the result.
+    #[boxed]
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<String> {
         let response = self.mutate(Method::POST, path, Some(body)).await?;
         response["done"].as_str().map(str::to_owned).with_context(|| {

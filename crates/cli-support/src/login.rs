@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use aklight_app::settings::{dir_from_env, state_dir};
 use aklight_auth::{ClusterSecrets, ROOT, SECRET_FILE};
 use aklight_client::{ClientConfig, ClientError, Login, LoginArgs, can_connect};
+use aklight_common::boxed;
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,7 @@ impl CommandLoginArgs {
     }
 
     /// Returns the login for the brokers at these addresses. `--key` and `--ca` take precedence over a secret.
+    #[boxed]
     pub async fn resolve(&self, addresses: &[String]) -> anyhow::Result<Login> {
         let explicit = self.client.login();
         match self.secrets()? {

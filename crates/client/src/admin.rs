@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, boxed};
 use aklight_protocol::api::{
     ConsumerReset, ConsumerSelector, ConsumerView, NewStream, StreamView, TransactionSelector,
     TransactionView,
@@ -364,6 +364,7 @@ impl AdminClient {
     }
 
     /// Sends a request to one broker.
+    #[boxed]
     async fn send(
         &self,
         address: &str,

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::record::RecordAttributesBuf;
 use aklight_common::topic::check_topic;
-use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use aklight_common::{Offset, PartitionId, Pattern, Topic, boxed};
 use aklight_protocol::api::SettingView;
 use aklight_protocol::wire::{
     Command, ErrorCode, Line, LineDecoder, ProduceOptions, Reply, WireError,
@@ -65,6 +65,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Login`] if a login has failed. Otherwise [`ClientError::NoBroker`] names each broker with its
     /// reason.
+    #[boxed]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         let (mut attempts, mut login_error) = (Vec::new(), None);
         for broker in &config.brokers {
@@ -94,6 +95,7 @@ impl Client {
 
     /// Exchanges the secret of a join token for the key of its host, as `id.secret`. A token works once.
     #[doc(hidden)]
+    #[boxed]
     pub async fn join(config: ClientConfig, secret: &str) -> Result<String, ClientError> {
         let mut attempts = Vec::new();
         for broker in &config.brokers {

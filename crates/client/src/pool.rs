@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aklight_common::limits::SEQUENCE_WINDOW;
-use aklight_common::{Offset, PartitionOffsets, Pattern, Topic};
+use aklight_common::{Offset, PartitionOffsets, Pattern, Topic, boxed};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use parking_lot::Mutex;
 
@@ -97,11 +97,13 @@ impl ConnectionPool {
 
     /// Waits until every partition has a leader, and returns the partitions. Every acknowledged record is then before
     /// the end offset of its partition.
+    #[boxed]
     pub async fn partitions(&self) -> Result<Vec<PartitionInfo>, ClientError> {
         with_retry!(self, client => ensure_leaders(client.cluster().await?.partitions))
     }
 
     /// Like [`Self::partitions`], but returns only the partitions that may hold records for `pattern`.
+    #[boxed]
     pub async fn partitions_for(
         &self,
         pattern: &Pattern,
@@ -110,11 +112,13 @@ impl ConnectionPool {
     }
 
     /// Returns the broker's time, in Unix milliseconds.
+    #[boxed]
     pub async fn time_ms(&self) -> Result<u64, ClientError> {
         with_retry!(self, client => client.time_ms().await)
     }
 
     /// Returns, for each partition, the offset of the first record written at or after `ms`, by the broker's clock.
+    #[boxed]
     pub async fn offsets_for_time(&self, ms: u64) -> Result<PartitionOffsets, ClientError> {
         with_retry!(self, client => {
             let mut offsets = PartitionOffsets::default();
@@ -128,21 +132,25 @@ impl ConnectionPool {
     }
 
     /// Returns the newest record of each matching topic.
+    #[boxed]
     pub async fn last(&self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         with_retry!(self, client => client.last(pattern).await)
     }
 
     /// Returns the matching topics.
+    #[boxed]
     pub async fn topics(&self, pattern: &Pattern) -> Result<Vec<TopicCount>, ClientError> {
         with_retry!(self, client => client.topics(pattern).await)
     }
 
     /// Returns stored records.
+    #[boxed]
     pub async fn fetch(&self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
         with_retry!(self, client => client.fetch(request).await)
     }
 
     /// Returns all stored records that match a pattern.
+    #[boxed]
     pub async fn fetch_all(&self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         with_retry!(self, client => client.fetch_all(pattern).await)
     }
@@ -173,6 +181,7 @@ impl ConnectionPool {
     }
 
     /// Like [`Client::query`].
+    #[boxed]
     pub async fn query(
         &self,
         promql: &str,
@@ -183,6 +192,7 @@ impl ConnectionPool {
     }
 
     /// Like [`Client::history`].
+    #[boxed]
     pub async fn history(
         &self,
         request: &HistoryRequest,
@@ -205,11 +215,13 @@ impl ConnectionPool {
     }
 
     /// Like [`Client::days`].
+    #[boxed]
     pub async fn days(&self) -> Result<Vec<RangeInclusive<u64>>, ClientError> {
         with_retry!(self, client => client.days().await)
     }
 
     /// Stores a record. If the request is retried, the record may be stored more than once.
+    #[boxed]
     pub async fn produce(
         &self,
         topic: &str,
@@ -222,6 +234,7 @@ impl ConnectionPool {
     /// Stores payloads with PRODUCE_ONCE, with sequence numbers from `first` on. Each payload is stored only once, even
     /// if several processes make the same call. Returns the position of the last payload, if the broker still remembers
     /// it.
+    #[boxed]
     pub async fn produce_once(
         &self,
         producer: &str,

@@ -56,6 +56,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_auth::{AuthError, AuthRequest, Authenticator, Principal};
+use aklight_common::boxed;
 use aklight_common::clock::SharedClock;
 use aklight_net::accept::{AcceptLoop, AcceptedConnection, AdmissionPolicy, ConnectionHandler};
 use aklight_net::connection_limit::{ConnectionLimiter, ConnectionPermit};
@@ -199,6 +200,7 @@ impl HttpServer {
 }
 
 /// Accepts and serves connections until the broker shuts down.
+#[boxed]
 pub async fn serve(
     listener: TcpListener,
     acceptor: MaybeTlsAcceptor,
@@ -227,11 +229,8 @@ impl ConnectionHandler for HttpHandler {
     async fn serve(&self, AcceptedConnection { socket, permit, .. }: AcceptedConnection) {
         set_socket_options(&socket);
         let result = async {
-            // The handshake's future is large. It is boxed, so that its memory is freed before the connection is
-            // served.
             let (shutdown, read_timeout) = (&self.server.shutdown, limits::HEADER_TIMEOUT);
-            let accepted =
-                Box::pin(self.acceptor.accept(socket, &permit, shutdown, read_timeout)).await?;
+            let accepted = self.acceptor.accept(socket, &permit, shutdown, read_timeout).await?;
             let is_tls = accepted.is_tls();
             let (reader, writer) = accepted.split();
             serve_connection(reader, writer, self.server.clone(), Arc::new(permit), is_tls).await

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use aklight_common::boxed;
 use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter, LOGIN_TIMEOUT};
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TryRecvError;
@@ -62,6 +63,7 @@ type RequestWithPermit = (QueuedRequest, OwnedSemaphorePermit);
 ///
 /// # Errors
 /// When the client has disconnected, was refused, or has violated the protocol.
+#[boxed]
 pub async fn serve_connection(
     connection: ClientConnection,
     server: Arc<KafkaServer>,

@@ -43,14 +43,16 @@ mod transactions;
 
 use std::sync::Arc;
 
+use aklight_common::boxed;
 use aklight_net::client_listener::ClientListener;
 use aklight_net::framed;
 pub use connection::serve_connection;
 pub use server::KafkaServer;
 
 /// Accepts Kafka clients until the broker shuts down.
+#[boxed]
 pub async fn serve(listener: ClientListener, server: Arc<KafkaServer>) {
     let store = server.shared.store.clone();
     let serve = move |connection, index| serve_connection(connection, server.clone(), index);
-    framed::serve(listener, store, "kafka", serve).await;
+    framed::serve(listener, store, "kafka", Box::new(serve)).await;
 }

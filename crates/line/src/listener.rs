@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{AuthError, Principal};
+use aklight_common::boxed;
 use aklight_net::accept::{AcceptedConnection, ConnectionHandler, RejectReason, accept};
 use aklight_net::client_listener::{ClientListener, EvictionTimeouts, open_stream};
 use aklight_net::connection_limit::{ActivityTracker, ConnectionPermit};
@@ -58,6 +59,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 /// Refuses clients with an error message until the caller drops this future. This is used while the broker
 /// starts or waits for the rest of its cluster, and so cannot handle commands. The message tells clients to
 /// try another broker.
+#[boxed]
 pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
     tokio::time::sleep(STARTUP_GRACE).await;
     let error = ErrorCode::Unavailable.with_message(
@@ -72,6 +74,7 @@ pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
 }
 
 /// Accepts clients until the broker shuts down, then waits until their replies are written.
+#[boxed]
 pub async fn serve(listener: ClientListener, server: Arc<LineServer>) {
     let (store, acceptor) = (server.store.clone(), listener.acceptor.clone());
     let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
@@ -180,6 +183,7 @@ where
 ///
 /// # Errors
 /// When the client has disconnected, or the broker has closed a stalled connection ([`io::ErrorKind::TimedOut`]).
+#[boxed]
 pub async fn serve_connection(
     reader: BoxedReader,
     writer: BoxedWriter,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::ConnectionGuard;
-use aklight_common::{PartitionId, PartitionOffsets};
+use aklight_common::{PartitionId, PartitionOffsets, boxed};
 use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter};
 use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX};
 use aklight_store::{APPEND_TIMEOUT, StoreError, StoreHandle};
@@ -123,6 +123,7 @@ struct MqttConnection {
 ///
 /// # Errors
 /// When the client has closed the connection without DISCONNECT, was refused, or has violated the protocol.
+#[boxed]
 pub async fn serve_connection(client: ClientConnection, server: Arc<MqttServer>) -> io::Result<()> {
     let store = server.shared.store.clone();
     // The futures that open and close the connection are boxed, so that they take no memory while it is idle.

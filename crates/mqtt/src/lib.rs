@@ -34,12 +34,15 @@ mod websocket;
 
 use std::sync::Arc;
 
+use aklight_common::boxed;
 use aklight_net::client_listener::ClientListener;
 use aklight_net::framed;
 pub use connection::serve_connection;
+use futures_util::FutureExt as _;
 pub use server::{MqttConfig, MqttServer};
 
 /// Accepts MQTT clients until the broker shuts down.
+#[boxed]
 pub async fn serve(listener: ClientListener, server: Arc<MqttServer>) {
     let store = server.shared.store.clone();
     let serve = move |connection, _| {
@@ -51,6 +54,7 @@ pub async fn serve(listener: ClientListener, server: Arc<MqttServer>) {
             let Some(connection) = detected.transpose()? else { return Ok(()) };
             serve_connection(connection, server).await
         }
+        .boxed()
     };
-    framed::serve(listener, store, "mqtt", serve).await;
+    framed::serve(listener, store, "mqtt", Box::new(serve)).await;
 }

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::boxed;
 use aklight_common::clock::SharedClock;
 use aklight_store::{InjectedFault, Store};
 use socket2::{SockRef, TcpKeepalive};
@@ -87,6 +88,7 @@ impl ClientListener {
 ///
 /// # Errors
 /// When the handshake fails, or when authentication is required and the client sends nothing within `login_timeout`.
+#[boxed]
 pub async fn open_stream(
     socket: TcpStream,
     permit: &ConnectionPermit,

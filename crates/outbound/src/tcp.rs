@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use aklight_common::boxed;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::proxy::matcher::Matcher;
@@ -24,6 +25,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 ///
 /// # Errors
 /// When the server or the proxy refuses or does not respond within `timeout`, or the proxy's scheme is not supported.
+#[boxed]
 pub async fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
     match tokio::time::timeout(timeout, connect_through_proxy(host, port)).await? {
         Ok(stream) => Ok(stream),

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
+use aklight_common::boxed;
 use aklight_common::tls::CertificateVerifier;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::{self, PemObject};
@@ -61,6 +62,7 @@ pub fn check_system_roots() -> Result<(), TlsError> {
 ///
 /// # Errors
 /// When the connection fails, or the server is not trusted for `host`.
+#[boxed]
 pub async fn start_tls(stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
     let config = SYSTEM_VERIFIER.clone().client_config().with_no_client_auth();

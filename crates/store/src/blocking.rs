@@ -4,12 +4,15 @@
 
 mod coroutine;
 
+use std::any::Any;
 use std::io;
+use std::pin::{Pin, pin};
 
+use aklight_common::boxed;
 use futures_util::FutureExt;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
-use tokio::task::{block_in_place, spawn_blocking};
+use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
 use crate::StoreError;
@@ -34,11 +37,39 @@ impl BlockingExecutor {
 /// Runs blocking `work` while another thread takes over the runtime's other tasks. The caller must limit how many calls
 /// run at once.
 pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::current().runtime_flavor() {
-        // A simulation has only one thread, so the work runs on that thread.
-        RuntimeFlavor::CurrentThread => work(),
-        _ => block_in_place(work),
+    // tokio's `block_in_place` is large, so it is instantiated for only one type.
+    fn run(work: Box<dyn FnOnce() + '_>) {
+        match Handle::current().runtime_flavor() {
+            // A simulation has only one thread, so the work runs on that thread.
+            RuntimeFlavor::CurrentThread => work(),
+            _ => block_in_place(work),
+        }
     }
+
+    let mut output = None;
+    run(Box::new(|| output = Some(work())));
+    output.expect("the work has run")
+}
+
+/// The result of a [`BoxedWork`].
+type BoxedOutput = Box<dyn Any + Send>;
+
+/// Work without its type. The code that runs a task or a thread is compiled for each type of work.
+type BoxedWork = Box<dyn FnOnce() -> BoxedOutput + Send>;
+
+fn unbox<T: 'static>(output: BoxedOutput) -> T {
+    *output.downcast().expect("the work returns this type")
+}
+
+/// Runs `work` in tokio's pool of blocking threads.
+///
+/// # Errors
+/// When the work panics, or the runtime shuts down.
+pub async fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let work: BoxedWork = Box::new(|| Box::new(work()));
+    tokio::task::spawn_blocking(work).await.map(unbox).map_err(io::Error::other)
 }
 
 /// Runs blocking work on another thread, where it may call [`block_on`]. Its token is cancelled if the returned future is
@@ -48,9 +79,14 @@ pub(crate) async fn run_cancellable<T: Send + 'static>(
 ) -> Result<T, StoreError> {
     let cancelled = CancellationToken::new();
     let _cancel_on_drop = cancelled.clone().drop_guard();
+    run_on_thread(Box::new(|| Box::new(work(cancelled)))).await.map(unbox)
+}
+
+#[boxed]
+async fn run_on_thread(work: BoxedWork) -> Result<BoxedOutput, StoreError> {
     let result = match Handle::current().runtime_flavor() {
-        RuntimeFlavor::CurrentThread => coroutine::run(move || work(cancelled)).await,
-        _ => spawn_blocking(move || work(cancelled)).await.map_err(io::Error::other),
+        RuntimeFlavor::CurrentThread => coroutine::run(work).await,
+        _ => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
     };
     result.map_err(|error| StoreError::Internal(format!("the request has failed: {error}")))
 }
@@ -58,10 +94,17 @@ pub(crate) async fn run_cancellable<T: Send + 'static>(
 /// Waits for a future in synchronous code. It costs nothing if the future is ready at once, as it is when it reads only
 /// local replicas. On a runtime with one thread, only the work of `run_cancellable` can wait.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    let mut future = std::pin::pin!(future);
+    let mut future = pin!(future);
     if let Some(output) = future.as_mut().now_or_never() {
         return output;
     }
+
+    let mut output = None;
+    wait(pin!(async { output = Some(future.await) }));
+    output.expect("the future has completed")
+}
+
+fn wait(future: Pin<&mut dyn Future<Output = ()>>) {
     let runtime = Handle::current();
     match runtime.runtime_flavor() {
         RuntimeFlavor::CurrentThread => coroutine::wait(future),

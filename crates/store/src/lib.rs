@@ -50,7 +50,7 @@ mod writer;
 
 pub use aklight_protocol::api::{BrokerState, ClusterView};
 pub use base::ObjectStorage;
-pub use blocking::{BlockingExecutor, block_on, run_blocking};
+pub use blocking::{BlockingExecutor, block_on, run_blocking, spawn_blocking};
 pub use cluster::{
     BrokerStatus, FaultInjector, GroupStatus, InjectedFault, PeerRpcHandler, SharedPeerRpcHandler,
 };

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use aklight_auth::Authenticator;
 use aklight_common::clock::SharedClock;
-use aklight_common::{BrokerId, PartitionId, RaftIndex};
+use aklight_common::{BrokerId, PartitionId, RaftIndex, boxed};
 use aklight_log::{Disk, Log, LogOptions, OpenError, OpenReport, RepairError};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -229,6 +229,7 @@ impl Node {
     ///
     /// # Errors
     /// When the node cannot start. The message says what to do.
+    #[boxed]
     pub async fn start(
         config: StoreConfig,
         addresses: AdvertisedAddresses,
@@ -321,11 +322,13 @@ impl Node {
     }
 
     /// Saves the error of a failed log, so that the next start reports it. Call this before [`Self::shutdown`].
+    #[boxed]
     pub async fn save_disk_error(&self) {
         control::save_disk_error(&self.store, self.data_dir.clone()).await;
     }
 
     /// Shuts the node down gracefully, after the last client was served.
+    #[boxed]
     pub async fn shutdown(self) {
         self.store.stopping.cancel();
         self.stop_commit_task.cancel();

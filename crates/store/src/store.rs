@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use aklight_auth::Authenticator;
 use aklight_common::BrokerId;
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -187,7 +188,8 @@ impl Store {
 
     /// Runs a background task, and cancels it when the broker shuts down.
     pub(crate) fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.stopping.clone().run_until_cancelled_owned(task));
+        // With a boxed future, tokio's code for a task is compiled once.
+        tokio::spawn(self.stopping.clone().run_until_cancelled_owned(task.boxed()));
     }
 }
 

@@ -15,7 +15,7 @@ use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_common::queue::{QueueName, TOPIC_PREFIX, WORKERS_PREFIX};
 use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
 use aklight_common::topic::check_topic;
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, boxed};
 use aklight_queue::{SendOptions, size};
 use routing::RecordRouter;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -221,6 +221,7 @@ impl BatchWriter {
 
     /// Waits until [`Self::is_moving`] is false, but no longer than a record waits for its partition. After a timeout,
     /// the following records do not wait.
+    #[boxed]
     pub async fn wait_for_move(&mut self, topic: &str) {
         let mut commits = self.store.partitions.commits.subscribe();
         let deadline = *self.move_deadline.get_or_insert_with(|| Instant::now() + PRODUCE_TIMEOUT);

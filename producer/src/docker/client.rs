@@ -21,7 +21,7 @@ use bollard::errors::Error;
 use bollard::models::{
     ContainerInspectResponse, ContainerStatsResponse, ContainerSummary, EventMessage,
 };
-use bollard::query_parameters::{EventsOptions, ListContainersOptions, StatsOptions};
+use bollard::query_parameters::{EventsOptions, StatsOptions};
 use bollard::{ClientVersion, Docker};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
@@ -225,14 +225,7 @@ impl DockerClient {
     /// # Errors
     /// When there is no response, or the response is not valid.
     pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
-        let options = ListContainersOptions { all: true, ..Default::default() };
-        self.call("/containers/json", |docker| async move {
-            docker.list_containers(Some(options)).await.or_else(|error| {
-                let containers: Vec<Value> = rejected_json(error)?;
-                containers.into_iter().map(parse_valid_fields).collect()
-            })
-        })
-        .await
+        self.get_json("/containers/json", "?all=true").await
     }
 
     /// Returns the details of a container, or `None` if it does not exist.
@@ -240,11 +233,7 @@ impl DockerClient {
     /// # Errors
     /// When there is no response, or the response is not valid.
     pub async fn inspect(&self, id: &str) -> Result<Option<ContainerInspectResponse>, EngineError> {
-        let inspect = |docker: Docker| async move {
-            let response = docker.inspect_container(id, None).await;
-            response.or_else(|error| parse_valid_fields(rejected_json(error)?))
-        };
-        none_if_not_found(self.call(&format!("/containers/{id}/json"), inspect).await.map(Some))
+        none_if_not_found(self.get_json(&format!("/containers/{id}/json"), "").await.map(Some))
     }
 
     /// Returns the measurements of a container, or `None` if it does not exist. Podman also sends none for a container
@@ -323,6 +312,22 @@ impl DockerClient {
         Ok(EventStream { events: events.await?, transport })
     }
 
+    /// Requests the description of containers, which [`parse_valid_fields`] parses in place of bollard.
+    async fn get_json<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &str,
+    ) -> Result<T, EngineError> {
+        let ApiVersion(major, minor) = self.version;
+        let uri = format!("/v{major}.{minor}{path}{query}");
+        let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
+        let request = |_| async {
+            let body = transport.clone().get(uri).await?;
+            parse_valid_fields(serde_json::from_slice(&body)?)
+        };
+        self.call_with_transport(&transport, path, request).await
+    }
+
     async fn call<T, F: Future<Output = Result<T, Error>>>(
         &self,
         path: &str,
@@ -387,12 +392,6 @@ fn unversioned(docker: Docker) -> Docker {
         }
         request
     })
-}
-
-/// Returns the JSON of a response that does not fit bollard's types. Other errors are passed on.
-fn rejected_json<T: DeserializeOwned>(error: Error) -> Result<T, Error> {
-    let Error::JsonDataError { contents, .. } = error else { return Err(error) };
-    Ok(serde_json::from_str(&contents)?)
 }
 
 /// Parses the description of a container without the fields that do not fit bollard's types.

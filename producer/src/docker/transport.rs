@@ -80,7 +80,9 @@ impl EngineTransport {
         let status = response.status();
         let body = response.into_body().collect().await?.to_bytes();
         if !status.is_success() {
-            let message = String::from_utf8_lossy(&body).into_owned();
+            let json: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+            let text = String::from_utf8_lossy(&body);
+            let message = json["message"].as_str().unwrap_or(&text).to_owned();
             return Err(Error::DockerResponseServerError { status_code: status.as_u16(), message });
         }
         Ok(body)

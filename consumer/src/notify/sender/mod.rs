@@ -29,6 +29,7 @@ use std::time::Duration;
 use aklight_app::circuit_breaker::{
     AttemptOutcome, BreakerPermit, BreakerPolicy, BreakerState, CircuitBreaker,
 };
+use aklight_common::boxed;
 use aklight_common::clock::SharedClock;
 use governor::clock::{Clock as _, DefaultClock};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
@@ -212,6 +213,7 @@ impl NotificationSender {
 
     /// Sends notifications until `requests` is closed and every notification is finished, or until the receiver of
     /// `events` is dropped.
+    #[boxed]
     pub async fn run(
         mut self,
         mut requests: mpsc::Receiver<SendRequest>,

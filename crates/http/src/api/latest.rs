@@ -62,7 +62,7 @@ pub(crate) async fn latest_json(
 ) -> Result<Vec<JsonRecord>, Problem> {
     let (store, patterns) = (store.clone(), parse_patterns(patterns)?);
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
-    let read = tokio::task::spawn_blocking(move || {
+    let read = aklight_store::spawn_blocking(move || {
         let mut records = read_json(&store, &store.blocking_latest(&patterns)?, usize::MAX)?;
         records.sort_unstable_by(|a, b| a.topic.cmp(&b.topic));
         Ok(records)

@@ -115,7 +115,7 @@ impl ReadContext {
         // This future is dropped when the connection ends.
         let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = aklight_store::spawn_blocking(move || {
             // The permit is held until the read has ended, even if the client no longer waits for the response.
             let _permit = permit;
             read(&store, &cancelled)

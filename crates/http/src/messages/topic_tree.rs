@@ -79,5 +79,5 @@ pub(crate) async fn handler(
             .map(|(name, node)| TopicNode { name: name.to_owned(), ..node });
         TopicNodes { nodes: nodes.collect(), omitted }
     };
-    tokio::task::spawn_blocking(group).await.map(Json).map_err(|_| Problem::shutting_down())
+    aklight_store::spawn_blocking(group).await.map(Json).map_err(|_| Problem::shutting_down())
 }

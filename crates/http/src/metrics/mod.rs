@@ -78,7 +78,7 @@ impl MetricsState {
     ) -> Result<String, Problem> {
         let (names, queues) = (self.names, store.queues().await?);
         let permit = self.read_permits.clone().acquire_owned().await;
-        let task = tokio::task::spawn_blocking(move || {
+        let task = aklight_store::spawn_blocking(move || {
             // The permit is held until the read is done, even if the client no longer waits for the response.
             let (_permit, mut snapshot) = (permit, ScrapeSnapshot::default());
             collect_more(&store, names, &mut snapshot)?;

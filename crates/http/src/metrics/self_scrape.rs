@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::boxed;
 use aklight_common::labels::parse_text;
 use aklight_common::sample::STALE;
 use aklight_common::series::{self, MetricMetadata, MetricType, RecordHeader, RecordWriter};
@@ -105,6 +106,7 @@ fn broker_text(metrics: &MetricsState, store: &StoreHandle) -> Result<String, Pr
 impl HttpServer {
     /// Stores the broker's metrics at each multiple of `interval`, which is at least a millisecond. Runs until it is
     /// dropped.
+    #[boxed]
     pub async fn store_own_metrics(self, store: Arc<Store>, interval: Duration) {
         let (metrics, handle) =
             (&self.state.metrics, store.handle(store.authenticator().broker_principal()));

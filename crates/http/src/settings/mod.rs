@@ -212,7 +212,7 @@ pub(crate) async fn put(
     let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
     validate::complete(kind, &mut fields, old.as_ref());
     let (checked_name, checked) = (name.clone(), Value::from(fields.clone()));
-    let check = tokio::task::spawn_blocking(move || {
+    let check = aklight_store::spawn_blocking(move || {
         validate::check(kind, &checked_name, &checked, &state.clock)
     });
     check.await.map_err(|_| Problem::shutting_down())??;

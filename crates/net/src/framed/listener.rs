@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::AuthError;
+use aklight_common::boxed;
 use aklight_store::{InjectedFault, Store};
+use futures_util::future::BoxFuture;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -33,16 +35,18 @@ const UNSENT_BYTES_MAX: u32 = 32 << 10;
 /// The minimum time between two warnings about clients. A client may repeat its error many times a second.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Accepts clients until the broker shuts down, then waits for their connections to end. `serve_connection` serves
-/// one client. Its second argument is the index of the listener that accepted the client.
-pub async fn serve<F>(
+/// Serves one client. The second argument is the index of the listener that accepted the client.
+pub type ServeConnectionFn =
+    Box<dyn Fn(ClientConnection, usize) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
+
+/// Accepts clients until the broker shuts down, then waits for their connections to end.
+#[boxed]
+pub async fn serve(
     listener: ClientListener,
     store: Arc<Store>,
     protocol: &'static str,
-    serve_connection: impl Fn(ClientConnection, usize) -> F + Send + Sync + 'static,
-) where
-    F: Future<Output = io::Result<()>> + Send,
-{
+    serve_connection: ServeConnectionFn,
+) {
     let handler = FramedHandler {
         store: store.clone(),
         acceptor: listener.acceptor.clone(),
@@ -53,19 +57,15 @@ pub async fn serve<F>(
     listener.serve(store, protocol, EVICTION_TIMEOUTS, handler).await;
 }
 
-struct FramedHandler<S> {
+struct FramedHandler {
     store: Arc<Store>,
     acceptor: MaybeTlsAcceptor,
     protocol: &'static str,
     last_warning: parking_lot::Mutex<Option<Instant>>,
-    serve_connection: S,
+    serve_connection: ServeConnectionFn,
 }
 
-impl<S, F> ConnectionHandler for FramedHandler<S>
-where
-    S: Fn(ClientConnection, usize) -> F + Send + Sync + 'static,
-    F: Future<Output = io::Result<()>> + Send,
-{
+impl ConnectionHandler for FramedHandler {
     async fn serve(&self, connection: AcceptedConnection) {
         let AcceptedConnection { socket, peer, listener, permit, pre_auth_permit } = connection;
         let evicted = pre_auth_permit.as_ref().unwrap_or(&permit).evicted().clone();
@@ -73,8 +73,7 @@ where
         let result = async {
             let connection =
                 Box::pin(self.handshake(socket, permit.clone(), pre_auth_permit)).await?;
-            // The future is boxed, so that the task does not reserve memory for it twice.
-            Box::pin((self.serve_connection)(connection, listener)).await
+            (self.serve_connection)(connection, listener).await
         };
         let mut fault = self.store.fault();
         tokio::select! {
@@ -102,7 +101,7 @@ where
     }
 }
 
-impl<S> FramedHandler<S> {
+impl FramedHandler {
     async fn handshake(
         &self,
         socket: TcpStream,

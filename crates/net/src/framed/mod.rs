@@ -12,10 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{AuthError, AuthRequest, ConnectionGuard, Credential};
+use aklight_common::boxed;
 use aklight_store::{Store, StoreHandle};
 use bytes::{Bytes, BytesMut};
 use foldhash::fast::FixedState;
-pub use listener::serve;
+pub use listener::{ServeConnectionFn, serve};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
@@ -97,6 +98,7 @@ impl FramedServerState {
     }
 
     /// Authenticates a client. The password is a whole key, a token, or the secret of the key whose id is `user`.
+    #[boxed]
     pub async fn authenticate(
         &self,
         peer_ip: IpAddr,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use aklight_common::boxed;
 use rustls::ServerConfig;
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Join, ReadBuf, Take,
@@ -146,6 +147,7 @@ impl MaybeTlsAcceptor {
     ///
     /// # Errors
     /// When the client sends nothing within `read_timeout`, or the handshake fails. The connection is then closed.
+    #[boxed]
     pub async fn accept(
         &self,
         socket: TcpStream,

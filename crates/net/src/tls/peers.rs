@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use aklight_auth::{AuthError, Authenticator};
+use aklight_common::boxed;
 use aklight_common::tls::BROKER_NAME;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, Error};
@@ -76,6 +77,7 @@ impl PeerTls {
 
     /// Accepts a connection from another broker. Returns `None`, and closes the connection, if the other side does not
     /// prove that it has the cluster's secret. Plain text needs no proof if `allows_plain` is set.
+    #[boxed]
     pub async fn accept(
         &self,
         socket: TcpStream,
@@ -112,6 +114,7 @@ impl PeerTls {
     }
 
     /// Performs the handshake with another broker.
+    #[boxed]
     pub async fn dial(
         &self,
         socket: TcpStream,

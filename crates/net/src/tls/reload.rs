@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{Authenticator, ClusterSecrets};
+use aklight_common::boxed;
 use aklight_common::clock::SharedClock;
 use aklight_store::events::EventLog;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -127,6 +128,7 @@ impl CertificateReloader {
     }
 
     /// Polls the files until this future is dropped.
+    #[boxed]
     pub async fn run(mut self, events: Arc<EventLog>) {
         while self.has_files() {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -59,17 +59,17 @@ pub(super) async fn run<T: Send + 'static>(
 }
 
 /// Suspends the calling coroutine until a future is ready.
-pub(super) fn wait<F: Future>(mut future: Pin<&mut F>) -> F::Output {
+pub(super) fn wait(mut future: Pin<&mut dyn Future<Output = ()>>) {
     CHANNELS.with(|channels| {
         let (suspend, wakers) = channels.get().expect("only the work of run_cancellable waits");
         loop {
             let Some(waker) = suspend.send(()).ok().and_then(|()| wakers.recv().ok()) else {
                 std::panic::resume_unwind(Box::new(()));
             };
-            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            if future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                 // The next wait suspends before it has registered a waker.
                 waker.wake();
-                return output;
+                return;
             }
         }
     })

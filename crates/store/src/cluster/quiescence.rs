@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::BrokerId;
+use aklight_common::{BrokerId, boxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -114,6 +114,7 @@ impl QuiescenceMonitor {
         !has_active
     }
 
+    #[boxed]
     async fn poll(self: Arc<Self>, broker: BrokerId) {
         // A poll replaces the heartbeats of an active group, so it has their interval and their timeout.
         let interval = self.peers.election_timeout().heartbeat_interval();

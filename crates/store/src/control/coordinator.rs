@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::BrokerId;
+use aklight_common::{BrokerId, boxed};
 use tokio::time::Instant;
 
 use super::raise_format_version;
@@ -122,6 +122,7 @@ impl Store {
     ///
     /// # Errors
     /// When the metadata cannot be written.
+    #[boxed]
     pub async fn claim_coordinator(&self) -> Result<(), StoreError> {
         // This is read first, so that only one of several concurrent calls begins an epoch.
         let replaces = stored_claim(self).map_or(0, |claim| claim.version);

@@ -11,6 +11,7 @@ use aklight_auth::{
     Account, AccountEdit, AccountKind, AuthError, AuthRequest, Credential, DirectoryChange,
     NewSession, PermissionGrant, Principal, RedeemedLoginLink, Session,
 };
+use aklight_common::boxed;
 
 use super::StoreHandle;
 use crate::control;
@@ -24,6 +25,7 @@ impl Store {
     ///
     /// # Errors
     /// When the broker requires a login and the credential is not valid.
+    #[boxed]
     pub async fn authenticate(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
         if !matches!(request.credential, Credential::None) {
             if let Ok(principal) = self.authenticator.try_authenticate(request) {
@@ -47,6 +49,7 @@ impl Store {
     ///
     /// # Errors
     /// When the name or the password is wrong, or there were too many attempts.
+    #[boxed]
     pub async fn log_in(
         &self,
         from: IpAddr,
@@ -61,10 +64,11 @@ impl Store {
     ///
     /// # Errors
     /// When the link is invalid, has expired or was used, or its use cannot be stored.
-    pub async fn redeem_login_link(
-        self: &Arc<Self>,
+    #[boxed]
+    pub async fn redeem_login_link<'a>(
+        self: &'a Arc<Self>,
         from: IpAddr,
-        token: &str,
+        token: &'a str,
     ) -> Result<(Principal, NewSession), StoreError> {
         const ACTION: &str = "log in with a link";
         self.try_refresh_accounts().await;
@@ -83,10 +87,11 @@ impl Store {
     ///
     /// # Errors
     /// When the token is invalid, has expired or was used, or its use cannot be stored.
-    pub async fn redeem_join_token(
-        self: &Arc<Self>,
+    #[boxed]
+    pub async fn redeem_join_token<'a>(
+        self: &'a Arc<Self>,
         from: IpAddr,
-        token: &str,
+        token: &'a str,
     ) -> Result<String, StoreError> {
         self.try_refresh_accounts().await;
         let (principal, change, key) = self.authenticator.redeem_join_token(from, token)?;
@@ -107,6 +112,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal is not an administrator.
+    #[boxed]
     pub async fn accounts(&self, kind: AccountKind) -> Result<Vec<Arc<Account>>, StoreError> {
         self.store.try_refresh_accounts().await;
         Ok(self.principal.accounts(kind)?)
@@ -116,6 +122,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When there is no such key, or the principal does not manage it.
+    #[boxed]
     pub async fn reveal_key(&self, id: &str) -> Result<(Arc<Account>, String), StoreError> {
         self.store.try_refresh_accounts().await;
         Ok(self.principal.reveal_key(id)?)
@@ -125,6 +132,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When there is no such user, or the principal does not manage it.
+    #[boxed]
     pub async fn login_link(&self, name: &str, url: &str) -> Result<String, StoreError> {
         self.store.try_refresh_accounts().await;
         Ok(self.principal.login_link_for(name, url)?)
@@ -134,6 +142,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::create_account`], and when a key of that name has other permissions.
+    #[boxed]
     pub async fn join_token(&self, host: &str) -> Result<String, StoreError> {
         let grant: PermissionGrant = format!("machine {host}").parse()?;
         self.store.metadata.barrier(READ_TIMEOUT).await?;
@@ -152,6 +161,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the name is invalid or taken, the principal may not grant the permissions, or the change cannot be stored.
+    #[boxed]
     pub async fn create_account(
         &self,
         kind: AccountKind,
@@ -168,6 +178,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When there is no such account, the principal may not make the change, or it cannot be stored.
+    #[boxed]
     pub async fn edit_account(
         &self,
         kind: AccountKind,
@@ -184,6 +195,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::edit_account`].
+    #[boxed]
     pub async fn rotate_key(
         &self,
         id: &str,
@@ -199,6 +211,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the password is not valid, or the change cannot be stored.
+    #[boxed]
     pub async fn set_own_password(&self, password: String) -> Result<(), StoreError> {
         let change = self.principal.set_own_password(password).await?;
         self.commit(change, "change the own password").await
@@ -208,6 +221,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When there is no such account, the principal does not manage it, or the change cannot be stored.
+    #[boxed]
     pub async fn delete_account(&self, kind: AccountKind, name: &str) -> Result<(), StoreError> {
         self.store.metadata.barrier(READ_TIMEOUT).await?;
         let change = self.principal.delete_account(kind, name)?;
@@ -218,6 +232,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal has logged in with a token, or the session cannot be stored.
+    #[boxed]
     pub async fn open_session(&self) -> Result<NewSession, StoreError> {
         let session = self.principal.new_session(None)?;
         self.commit(session.change.clone(), "open a session").await.map(|()| session)
@@ -227,6 +242,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal's credential is no longer valid.
+    #[boxed]
     pub async fn sessions(&self) -> Result<Vec<Session>, StoreError> {
         self.store.try_refresh_accounts().await;
         Ok(self.principal.sessions()?)
@@ -236,6 +252,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When there is no such session, or the change cannot be stored.
+    #[boxed]
     pub async fn end_session(&self, id: &str) -> Result<(), StoreError> {
         self.store.metadata.barrier(READ_TIMEOUT).await?;
         let (change, name) = self.principal.end_session(id)?;

@@ -1,7 +1,7 @@
 //! Serves the parts of a backup of the cluster.
 
 use aklight_auth::Permission;
-use aklight_common::{PartitionId, Pattern};
+use aklight_common::{PartitionId, Pattern, boxed};
 use bytes::Bytes;
 
 use super::StoreHandle;
@@ -16,6 +16,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal is not an administrator, or the part cannot be read now.
+    #[boxed]
     pub async fn read_backup(
         &self,
         BackupRequest { part }: BackupRequest,

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{Acl, AuthError, Permission, SharedResource};
-use aklight_common::Pattern;
 use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::Record;
+use aklight_common::{Pattern, boxed};
 use aklight_queue::SendOptions;
 use tokio::sync::watch;
 
@@ -76,6 +76,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When that cannot be confirmed within two seconds.
+    #[boxed]
     pub async fn refresh_states(&self) -> Result<(), StoreError> {
         Ok(self.store.metadata.barrier(READ_TIMEOUT).await?)
     }
@@ -208,6 +209,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When it is not certain that the record is stored.
+    #[boxed]
     pub async fn store_will(&self, will: &Will) -> Result<(), StoreError> {
         control::store_wills(&self.store, &[will]).await
     }
@@ -231,6 +233,7 @@ impl ClientStateHandle {
     ///
     /// # Errors
     /// When there is no space for the state, or it is not certain that the change is stored.
+    #[boxed]
     pub async fn replace(
         &self,
         old: Option<&ClientState>,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use aklight_auth::{Acl, Permission};
 use aklight_common::mqtt_topic::{FilterKind, parse_filter};
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
 use aklight_protocol::api::{
     ConsumerKind, ConsumerSelector, ConsumerView, PositionView, SubscriptionView,
 };
@@ -81,6 +81,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal's credential was revoked.
+    #[boxed]
     pub async fn consumers(&self) -> Result<Vec<ConsumerView>, StoreError> {
         let acl = self.principal.acl()?;
         let deadline = Instant::now() + COUNT_TIMEOUT;
@@ -100,6 +101,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `NoConsumer` if it does not exist or the principal may not see it, and `Invalid` if several consumers match.
+    #[boxed]
     pub async fn consumer(&self, selector: &ConsumerSelector) -> Result<ConsumerView, StoreError> {
         // The errors are ignored: if no majority of brokers responds, the result comes from this broker's own data.
         let is_current = self.refresh_states().await.is_ok();

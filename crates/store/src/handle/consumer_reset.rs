@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use aklight_auth::Acl;
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
 use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
 
 use super::client_state::can_view;
@@ -86,6 +86,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may not use the id, the consumer is unknown or connected, or the change cannot be stored.
+    #[boxed]
     pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
         self.authorize_consumer(id)?;
         self.catch_up(ReadScope::All).await?;
@@ -103,6 +104,7 @@ impl StoreHandle {
     /// # Errors
     /// `Refused` if the consumer is connected, or a broker runs an older release. `Denied` if the principal may not
     /// change it. `OutOfRange`, `NoPartition` or `Invalid` if the target is not valid. Those of [`Self::consumer`].
+    #[boxed]
     pub async fn reset_consumer(
         &self,
         selector: &ConsumerSelector,
@@ -223,6 +225,7 @@ impl StoreHandle {
     /// # Errors
     /// `Refused` if the consumer is connected, and `Denied` if the principal may not change it. Those of
     /// [`Self::consumer`].
+    #[boxed]
     pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<String, StoreError> {
         let consumer = self.find_idle_consumer(selector, "delete").await?;
         if consumer.kind == ConsumerKind::Native {

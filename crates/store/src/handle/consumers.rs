@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::AuthError;
-use aklight_common::{Offset, PartitionId, PartitionOffsets};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, boxed};
 use tokio::time::{Instant, timeout};
 
 use super::StoreHandle;
@@ -34,6 +34,7 @@ impl StoreHandle {
     /// # Errors
     /// When the principal may not use the id of a persistent consumer, there are too many consumers, or its position
     /// cannot be determined or stored.
+    #[boxed]
     pub async fn register(
         &self,
         id: &str,
@@ -92,6 +93,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When they do not become durable in time.
+    #[boxed]
     pub async fn wait_for_ack(&self, number: u64) -> Result<(), StoreError> {
         let durable = timeout(APPEND_TIMEOUT, self.store.metadata.wait_durable(number)).await;
         Ok(durable.map_err(|_| timed_out())??)

@@ -43,7 +43,7 @@ use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission, Principal};
 use aklight_common::record::Record;
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern, boxed};
 use aklight_protocol::api::ClusterView;
 pub use client_state::{ClientStateHandle, ClientStateWatch, StateOwnerGuard};
 pub use consumers::RegisteredConsumer;
@@ -403,6 +403,7 @@ impl StoreHandle {
     /// Returns the visible partitions ([`Self::is_visible`]), after checking that each one's leader still responds. If a
     /// leader does not respond, its partition is returned without a leader, and with the end offset that this broker
     /// knows, which may be too low.
+    #[boxed]
     pub async fn partitions_with_live_leaders(&self) -> Vec<PartitionView> {
         // This also finds the streams that another broker has just created, whose records a reader would skip.
         let wait = barrier::SHORT_READ_TIMEOUT;
@@ -440,6 +441,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may not make the change, or the change fails or is not complete in time.
+    #[boxed]
     pub async fn change_cluster(&self, change: ClusterChange) -> Result<String, StoreError> {
         let allows = |acl: &Acl| {
             acl.has(Permission::Admin, &Pattern::all())

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::record::{RawRecord, Record};
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::StoreHandle;
@@ -47,6 +47,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may read none of these topics, or there is no such partition.
+    #[boxed]
     pub async fn offset_range(
         &self,
         pattern: &Pattern,
@@ -76,6 +77,7 @@ impl StoreHandle {
 
     /// Waits until one of these partitions has grown beyond the offset at which it ends for an isolation level, or has no
     /// replica here. Unlike [`Self::commits`], it is not woken by the records of other partitions.
+    #[boxed]
     pub async fn wait_for_records(&self, ends: &BTreeMap<PartitionId, (IsolationLevel, Offset)>) {
         let mut waits = FuturesUnordered::new();
         for (id, &(isolation, end)) in ends {
@@ -205,6 +207,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When a partition cannot be reached.
+    #[boxed]
     pub async fn retained(
         &self,
         pattern: &Pattern,

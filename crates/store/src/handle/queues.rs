@@ -18,7 +18,7 @@ use aklight_common::queue::{
     RECEIVE_MAX, Receipt, VISIBILITY_TIMEOUT_MS_MAX, WAIT_MS_MAX,
 };
 use aklight_common::record::{Record, RecordAttributes};
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Offset, Pattern, boxed};
 use aklight_queue::{IdRange, QueueEvent, SendOptions};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -79,6 +79,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal's credential is no longer valid.
+    #[boxed]
     pub async fn queues(&self) -> Result<Vec<QueueView>, StoreError> {
         let acl = self.principal.acl()?;
         if self.queues_enabled() {
@@ -188,6 +189,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// When the principal may not see the queue, or it is not known whether the queue exists.
+    #[boxed]
     pub async fn settings(&self) -> Result<Option<Arc<QueueSettings>>, StoreError> {
         self.authorize("see", can_view)?;
         self.exists().await?;
@@ -198,6 +200,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// When the principal may not see the queue, or no leader responds.
+    #[boxed]
     pub async fn view(&self) -> Result<Option<QueueView>, StoreError> {
         self.authorize("see", can_view)?;
         self.catch_up().await?;
@@ -210,6 +213,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// When the principal lacks a permission, the settings are not valid, or the cluster cannot store them.
+    #[boxed]
     pub async fn create(&self, settings: QueueSettings) -> Result<bool, StoreError> {
         self.authorize("create", can_use)?;
         self.check_settings(&settings, None)?;
@@ -268,6 +272,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// When the principal lacks a permission, there is no such queue, or it is not certain that the queue is deleted.
+    #[boxed]
     pub async fn delete(&self) -> Result<(), StoreError> {
         self.handle.authorize_write(&self.name.topic())?;
         self.clear("delete", QueueEvent::Delete {}).await
@@ -277,6 +282,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::delete`].
+    #[boxed]
     pub async fn purge(&self) -> Result<u64, StoreError> {
         self.clear("purge", QueueEvent::Purge {}).await?;
         Ok(self.with_queue(aklight_queue::Queue::purged)?.unwrap_or_default())
@@ -326,6 +332,7 @@ impl QueueHandle {
     /// # Errors
     /// When the principal lacks the permission, a header is not valid, the queue is full, or it is not certain that the
     /// messages are stored.
+    #[boxed]
     pub async fn send(&self, messages: &[OutgoingMessage<'_>]) -> Result<Vec<u64>, StoreError> {
         let (topic, mut writer) = (self.name.topic(), self.handle.writer());
         if !self.handle.queues_enabled() {
@@ -390,6 +397,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// When the principal lacks the permission, a value is out of its range, or no leader responds.
+    #[boxed]
     pub async fn receive(&self, params: ReceiveRequest) -> Result<DeliveredMessages, StoreError> {
         self.validate_receive(&params)?;
         let store = &self.handle.store;
@@ -421,6 +429,7 @@ impl QueueHandle {
     /// # Errors
     /// When the principal lacks the permission, or it is not certain that the change is stored. The call may be
     /// retried.
+    #[boxed]
     pub async fn ack(&self, receipts: &[Receipt]) -> Result<Vec<bool>, StoreError> {
         self.apply_to_receipts(receipts, QueueEvent::Ack).await
     }
@@ -430,6 +439,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::ack`], and when the delay is too long.
+    #[boxed]
     pub async fn nack(
         &self,
         receipts: &[Receipt],
@@ -447,6 +457,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::ack`], and when the timeout is too long.
+    #[boxed]
     pub async fn set_visibility_timeout(
         &self,
         receipts: &[Receipt],
@@ -460,6 +471,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::set_visibility_timeout`].
+    #[boxed]
     pub async fn set_visibility_timeout_any_attempt(
         &self,
         receipts: &[Receipt],
@@ -513,6 +525,7 @@ impl QueueHandle {
     /// # Errors
     /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be retried. `NoQueue`
     /// if the queue has no message `id`.
+    #[boxed]
     pub async fn redrive(&self, to: Option<QueueName>, id: Option<u64>) -> Result<u64, StoreError> {
         self.authorize_work("redrive")?;
         to.as_ref().map_or(Ok(()), |to| self.handle.authorize_write(&to.topic()))?;

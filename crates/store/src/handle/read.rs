@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aklight_auth::Acl;
 use aklight_common::record::Record;
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
 use tokio::sync::watch;
 
 use super::StoreHandle;
@@ -70,7 +70,8 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Unavailable` if a partition of which this broker has no replica cannot be reached.
-    pub async fn read_barrier(&self, scope: ReadScope<'_>) -> Result<(), StoreError> {
+    #[boxed]
+    pub async fn read_barrier<'a>(&'a self, scope: ReadScope<'a>) -> Result<(), StoreError> {
         barrier::read_barrier(&self.store.partitions, scope).await
     }
 
@@ -78,7 +79,8 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Unavailable` after two seconds.
-    pub async fn strict_read_barrier(&self, scope: ReadScope<'_>) -> Result<(), StoreError> {
+    #[boxed]
+    pub async fn strict_read_barrier<'a>(&'a self, scope: ReadScope<'a>) -> Result<(), StoreError> {
         let caught_up = barrier::catch_up(&self.store.partitions, scope, READ_TIMEOUT).await;
         caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
@@ -194,6 +196,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may read none of these topics, or a partition cannot be reached.
+    #[boxed]
     pub async fn latest(&self, patterns: &[Pattern]) -> Result<LatestRecords, StoreError> {
         latest::find_latest(&self.store.partitions, self.readable(patterns)?).await
     }
@@ -248,6 +251,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may read none of these topics.
+    #[boxed]
     pub async fn topics(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
         let mut counts = BTreeMap::new();
         self.visit_topics(pattern, |_, entry| {
@@ -281,6 +285,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When there is no such partition, or the offset was deleted.
+    #[boxed]
     pub async fn start_positions(
         &self,
         pattern: &Pattern,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use aklight_auth::Permission;
 use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
-use aklight_common::{Pattern, series};
+use aklight_common::{Pattern, boxed, series};
 use tokio::time::timeout;
 
 use super::StoreHandle;
@@ -47,6 +47,7 @@ async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError>
     .await?
 }
 
+#[boxed]
 async fn catch_up_in_time(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError> {
     timeout(CATCH_UP_TIMEOUT, catch_up(store, patterns)).await.map_err(|_| {
         StoreError::Unavailable("the series store lags behind the log: try again".to_owned())
@@ -113,9 +114,7 @@ impl StoreHandle {
         })
         .await?;
         let (records, batch) = decoded.inspect_err(|_| store.recent_metadata.clear())?;
-        Box::pin(self.write_sample_records(&records))
-            .await
-            .inspect_err(|_| store.recent_metadata.clear())?;
+        self.write_sample_records(&records).await.inspect_err(|_| store.recent_metadata.clear())?;
         store.stats.series.refused_samples.inc_by(batch.rejections.count() as u64);
         // The reservation must last until the stores count the new series.
         if !batch.reservation.is_empty() {
@@ -130,6 +129,7 @@ impl StoreHandle {
     /// # Errors
     /// `Refused` if the history has another value. `Unavailable` if this broker cannot confirm that it is up to date, or
     /// cannot read a block.
+    #[boxed]
     pub async fn check_sample_conflict(
         &self,
         topic: &str,
@@ -154,6 +154,7 @@ impl StoreHandle {
         Ok(())
     }
 
+    #[boxed]
     async fn write_sample_records(&self, records: &[(String, Vec<u8>)]) -> Result<(), StoreError> {
         // The size of the request says little, because it is compressed and shares labels among samples.
         let bytes: u64 =
@@ -189,6 +190,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal is not an administrator, a block cannot be read, or the disk fails or is full.
+    #[boxed]
     pub async fn flush_series(&self, compacts: bool) -> Result<(), StoreError> {
         let action = if compacts { "compact the series store" } else { "flush the series store" };
         self.principal
@@ -220,9 +222,10 @@ impl Store {
     ///
     /// # Errors
     /// When it is not certain that they are stored, or the cluster has no stream for them yet.
-    pub async fn write_own_metrics(
-        self: &Arc<Self>,
-        instance: &str,
+    #[boxed]
+    pub async fn write_own_metrics<'a>(
+        self: &'a Arc<Self>,
+        instance: &'a str,
         payloads: &[Vec<u8>],
     ) -> Result<(), StoreError> {
         let (topic, mut writer) =

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use aklight_auth::{AuthError, Permission};
-use aklight_common::Pattern;
+use aklight_common::{Pattern, boxed};
 use aklight_protocol::api::{RetentionSetting, SettingKind, SettingView, StorageView};
 use aklight_tsdb::DAY_MS;
 use serde_json::{Map, Value};
@@ -95,6 +95,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal lacks the permission.
+    #[boxed]
     pub async fn settings(&self, kind: SettingKind) -> Result<Vec<SettingView>, StoreError> {
         let permission =
             if kind == SettingKind::Channels { Permission::Admin } else { Permission::Read };
@@ -113,6 +114,7 @@ impl StoreHandle {
     /// # Errors
     /// When the principal lacks the permission, or it is not certain that the settings are current. The caller should
     /// then keep those that it has.
+    #[boxed]
     pub async fn settings_to_apply(&self, scope: &str) -> Result<Vec<SettingView>, StoreError> {
         let (action, host) = (format!("read the settings {scope}"), scope.strip_prefix("targets/"));
         let (kind, permission, topics) = match (scope, host) {
@@ -146,6 +148,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may not change the setting, or no majority of the brokers responds.
+    #[boxed]
     pub async fn setting_to_change(
         &self,
         kind: SettingKind,
@@ -161,6 +164,7 @@ impl StoreHandle {
     /// # Errors
     /// `Refused` if the revision differs, a limit is reached, or a broker runs an older release. Other errors are those
     /// of [`Self::setting_to_change`].
+    #[boxed]
     pub async fn change_setting(
         &self,
         (kind, name): (SettingKind, &str),

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use aklight_auth::SharedResource;
 use aklight_auth::{Acl, Permission};
 use aklight_common::quota::QuotaUsage;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use aklight_protocol::api::{NewStream, StreamPartitionView, StreamSettings, StreamView};
 use tokio::time::Instant;
 
@@ -63,6 +63,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal's credential was revoked.
+    #[boxed]
     pub async fn streams(&self) -> Result<Vec<StreamView>, StoreError> {
         let acl = self.principal.acl()?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
@@ -79,6 +80,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `NoStream` if it does not exist, or the principal may not see it.
+    #[boxed]
     pub async fn stream(&self, name: &str) -> Result<StreamView, StoreError> {
         let stream = self.find_stream(name).await?;
         // A partition that cannot be reached is shown without a leader.
@@ -239,6 +241,7 @@ impl StoreHandle {
     /// `Invalid` for invalid settings. `Refused` if the name exists, a claim conflicts with another stream, a quota is
     /// exceeded, or a broker runs an older release. `Denied` if a permission is missing. In these cases nothing has
     /// changed.
+    #[boxed]
     pub async fn create_stream(
         &self,
         new: NewStream,
@@ -354,6 +357,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Invalid` if the stream already has that many. Otherwise as for [`Self::alter_stream`].
+    #[boxed]
     pub async fn add_partitions(
         &self,
         name: &str,
@@ -384,6 +388,7 @@ impl StoreHandle {
     /// # Errors
     /// `OutOfRange` if the offset is beyond the end. `Refused` if the stream is built in or only compacted, or an open transaction may have one of the records.
     /// `NoPartition` if the partition is not one of the stream. Nothing is deleted in these cases. Otherwise as for [`Self::alter_stream`].
+    #[boxed]
     pub async fn delete_records(
         &self,
         name: &str,
@@ -436,6 +441,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Refused` if the stream is built in. Otherwise as for [`Self::alter_stream`].
+    #[boxed]
     pub async fn delete_stream(&self, name: &str) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "delete").await?;
         let (change, partitions) =

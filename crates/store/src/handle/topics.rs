@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic, boxed};
 use aklight_protocol::api::{NewStream, StreamView};
 
 use super::StoreHandle;
@@ -55,6 +55,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When a position names a partition or an offset that the cluster does not have.
+    #[boxed]
     pub async fn positions(
         &self,
         patterns: &[Pattern],
@@ -190,6 +191,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may read none of these topics.
+    #[boxed]
     pub async fn listed_topics(
         &self,
         pattern: &Pattern,
@@ -271,6 +273,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::create_stream`].
+    #[boxed]
     pub async fn create_topic(
         &self,
         topic: &Topic,
@@ -304,6 +307,7 @@ impl StoreHandle {
     /// # Errors
     /// When the principal may not both read and write the topic, a shared stream claims it by name, or the change cannot
     /// be stored. The owner of a topic's stream need not be allowed to read it.
+    #[boxed]
     pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
         let (pattern, store) = (literal_pattern(topic)?, &self.store);
         self.authorize_write(topic.as_str())?;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission, SharedResource};
-use aklight_common::{PartitionId, Pattern};
+use aklight_common::{PartitionId, Pattern, boxed};
 use aklight_protocol::api::{TransactionStatus, TransactionView};
 
 use super::StoreHandle;
@@ -266,6 +266,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal is not an administrator, several transactions match, or the transaction has been committed.
+    #[boxed]
     pub async fn abort_transaction(
         &self,
         id: &str,
@@ -315,6 +316,7 @@ impl TransactionHandle<'_> {
     ///
     /// # Errors
     /// `Refused` if the table or the account's quota is full.
+    #[boxed]
     pub async fn check_space(&self) -> Result<(), StoreError> {
         let exists = || self.handle.transactional_producer(&self.key).is_some();
         if !exists() {
@@ -329,6 +331,7 @@ impl TransactionHandle<'_> {
     ///
     /// # Errors
     /// `Fenced` in that case, and `Concurrent` if the partitions of the last transaction cannot be reached.
+    #[boxed]
     pub async fn init_producer(
         &self,
         current: Option<ProducerEpoch>,
@@ -372,6 +375,7 @@ impl TransactionHandle<'_> {
     ///
     /// # Errors
     /// Those of [`StoreHandle::authorize_transactional_write`]. `Concurrent` while the last transaction is not complete.
+    #[boxed]
     pub async fn add_partitions(
         &self,
         producer: ProducerEpoch,
@@ -390,6 +394,7 @@ impl TransactionHandle<'_> {
     ///
     /// # Errors
     /// When the principal may not use the group. `Concurrent` while the last transaction is not complete.
+    #[boxed]
     pub async fn add_group(
         &self,
         producer: ProducerEpoch,
@@ -406,6 +411,7 @@ impl TransactionHandle<'_> {
     ///
     /// # Errors
     /// `InvalidState` unless the group was added to the transaction.
+    #[boxed]
     pub async fn add_offsets(
         &self,
         producer: ProducerEpoch,

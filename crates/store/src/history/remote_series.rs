@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use aklight_common::PartitionId;
 use aklight_common::partitioner::djb2;
 use aklight_common::series;
+use aklight_common::{PartitionId, boxed};
 use aklight_tsdb::Samples;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
@@ -72,6 +72,7 @@ impl RemoteSeries {
     ///
     /// # Errors
     /// When a partition cannot be reached.
+    #[boxed]
     pub async fn fetch(&mut self) -> Result<(), StoreError> {
         let queries = std::mem::take(&mut self.queries);
         let results =

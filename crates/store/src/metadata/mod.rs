@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId, PartitionOffsets};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, boxed};
 pub use client_state::{ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will};
 pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
 pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
@@ -334,6 +334,7 @@ impl MetadataStore {
 
     /// Writes consumers' acknowledgements to the metadata's log, and purges the log when it is too large. Runs
     /// until `stop` is cancelled, and then makes a last attempt to write the remaining acknowledgements.
+    #[boxed]
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         // `purging` purges the metadata's log. It runs concurrently with the writes, so that a slow purge does not
         // delay acknowledgements. The purge runs even if this broker has no clients, because acknowledgements made at

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{BrokerId, PartitionId};
+use aklight_common::{BrokerId, PartitionId, boxed};
 use aklight_log::Disk;
 use aklight_log::disk::remove_dir_all;
 use futures_util::{StreamExt, stream};
@@ -37,6 +37,7 @@ const DELETION_MARKER: &str = "deleted";
 
 impl NodeContext {
     /// Follows the table of streams until `stop` is cancelled.
+    #[boxed]
     pub(super) async fn follow_streams(
         self: Arc<Self>,
         partitions: Arc<Partitions>,

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::boxed;
 use aklight_common::clock::SharedClock;
 use aklight_log::CompressionReport;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +24,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 9;
 
 /// Compresses the sealed segments of all partitions until `stop` is cancelled.
+#[boxed]
 pub async fn run(
     partitions: Arc<Partitions>,
     clock: SharedClock,

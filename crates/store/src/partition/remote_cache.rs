@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, boxed};
 use aklight_log::Batch;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -171,6 +171,7 @@ impl PartitionProxy {
         })
     }
 
+    #[boxed]
     async fn copy_sequences(self: Arc<Self>) {
         let version = self.context.streams.borrow().version();
         match self.query(&SequencesQuery).await {

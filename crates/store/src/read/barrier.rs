@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{PartitionId, Pattern};
+use aklight_common::{PartitionId, Pattern, boxed};
 use futures_util::future::{join, join_all, try_join};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -86,9 +86,10 @@ pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) -> Resu
 ///
 /// # Errors
 /// When the deadline has passed before a majority has responded for every partition.
-pub async fn catch_up(
-    partitions: &Partitions,
-    scope: ReadScope<'_>,
+#[boxed]
+pub async fn catch_up<'a>(
+    partitions: &'a Partitions,
+    scope: ReadScope<'a>,
     wait: Duration,
 ) -> Result<(), ProposeError> {
     let deadline = Instant::now() + wait;
@@ -154,6 +155,7 @@ pub async fn confirm(
 }
 
 /// Returns for each replica whether it has caught up with its leader.
+#[boxed]
 pub async fn confirm_replicas(
     replicas: Vec<&Arc<Partition>>,
     deadline: Instant,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, boxed};
 
 use super::queries::{TopicEntry, TopicsQuery};
 use crate::error::StoreError;
@@ -59,6 +59,7 @@ impl IntoIterator for LatestRecords {
 ///
 /// # Errors
 /// When a partition cannot be reached.
+#[boxed]
 pub async fn find_latest(
     partitions: &Partitions,
     patterns: Vec<Pattern>,

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use aklight_common::tree::PatternTree;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use aklight_log::Batch;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -133,6 +133,7 @@ impl WatchRegistry {
         PatternWatch { watches: self.clone(), pattern, ranges }
     }
 
+    #[boxed]
     async fn scan(self: Arc<Self>) {
         let (mut commits, mut watched) =
             (self.partitions.commits.subscribe(), WatchedStreams::default());

@@ -10,7 +10,7 @@ use std::time::Duration;
 use aklight_auth::{Acl, Permission};
 use aklight_common::matcher::TopicMatcher;
 use aklight_common::record::RawRecords;
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Offset, Pattern, boxed};
 use aklight_log::{Batch, BatchChunk, ChunkTimestamps, TopicSearch};
 use memchr::memmem::Finder;
 
@@ -207,6 +207,7 @@ impl<'a> TopicScan<'a> {
     ///
     /// # Errors
     /// When records were deleted or are corrupt, or a disk read fails.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<ScanChunk>, StoreError> {
         loop {
             if let Some(batch) = self.batches.next() {

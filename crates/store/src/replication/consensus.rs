@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
+use aklight_common::boxed;
 use openraft::{Config, Raft, SnapshotPolicy};
 
 use super::election_timeout::ElectionTimeout;
@@ -30,6 +31,7 @@ pub(super) async fn elect(raft: &Raft<RaftTypes, StateMachineAdapter>) -> io::Re
 }
 
 /// Starts openraft with the entries that the log holds.
+#[boxed]
 pub(super) async fn start_raft(
     id: GroupId,
     peers: &Arc<Peers>,

@@ -12,7 +12,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use aklight_common::{BrokerId, RaftIndex, Term};
+use aklight_common::{BrokerId, RaftIndex, Term, boxed};
 use bytes::Bytes;
 use openraft::raft::ReadPolicy;
 use tokio::sync::Mutex;
@@ -56,6 +56,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the deadline has passed, or the group has stopped.
+    #[boxed]
     pub async fn write(&self, command: Proposal, wait: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + wait;
         let body = wire::encode_proposal(&command);
@@ -86,6 +87,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the deadline has passed, or the group has stopped.
+    #[boxed]
     pub async fn barrier(&self, wait: Duration) -> Result<(), ProposeError> {
         if self.state.is_single_replica() && matches!(self.role(), Role::Leader(_)) {
             // There is nothing to wait for: no other broker has a replica, and this broker applies each entry before it

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-use aklight_common::{BrokerId, RaftIndex, Term};
+use aklight_common::{BrokerId, RaftIndex, Term, boxed};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{BasicNode, ChangeMembers};
 use tokio::time::timeout;
@@ -107,6 +107,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the change is not complete in time.
+    #[boxed]
     pub async fn add_learner(&self, peer: &Peer) -> io::Result<()> {
         let node = BasicNode { addr: peer.address.clone() };
         let raft = self.ensure_raft().await?;
@@ -120,6 +121,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the change is not complete in time.
+    #[boxed]
     pub async fn set_voters(&self, voters: &BTreeSet<BrokerId>) -> io::Result<()> {
         self.change_membership(ChangeMembers::ReplaceAllVoters(
             voters.iter().map(|id| id.0).collect(),
@@ -131,6 +133,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the change is not complete in time.
+    #[boxed]
     pub async fn remove_learners(&self, learners: &BTreeSet<BrokerId>) -> io::Result<()> {
         self.change_membership(ChangeMembers::RemoveNodes(learners.iter().map(|id| id.0).collect()))
             .await
@@ -147,6 +150,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the group has stopped.
+    #[boxed]
     pub async fn transfer_to(&self, to: BrokerId) -> io::Result<()> {
         let raft = self.ensure_raft().await?;
         raft.trigger().transfer_leader(to.0).await.map_err(io::Error::other)

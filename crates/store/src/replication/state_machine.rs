@@ -543,7 +543,7 @@ pub(crate) async fn spawn_blocking_io<T: Send + 'static>(
 ) -> io::Result<T> {
     match tokio::runtime::Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => work(),
-        _ => tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?,
+        _ => crate::spawn_blocking(work).await?,
     }
 }
 

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId, RaftIndex};
+use aklight_common::{Offset, PartitionId, RaftIndex, boxed};
 use aklight_log::Retention;
 use cleaner::CleanupPlan;
 pub use required::release_older;
@@ -71,6 +71,7 @@ struct PartitionSchedule {
 
 impl RetentionTask {
     /// Applies retention until `stop` is cancelled.
+    #[boxed]
     pub async fn run(self, stop: CancellationToken) {
         tokio::join!(self.run_rounds(&stop), self.run_disk_checks(&stop));
     }

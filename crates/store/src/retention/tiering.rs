@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId, RaftIndex, Term};
+use aklight_common::{Offset, PartitionId, RaftIndex, Term, boxed};
 use aklight_log::{DiskFile, ReadError, Retention};
 use aklight_tsdb::{BlockMeta, DAY_MS};
 use tokio::time::{Instant, sleep};
@@ -74,6 +74,7 @@ struct TieringState {
 
 impl TieringTask {
     /// Runs until `stop` is cancelled.
+    #[boxed]
     pub async fn run(self, stop: CancellationToken) {
         let (mut states, mut next_probe) =
             (BTreeMap::<PartitionId, TieringState>::new(), Instant::now());

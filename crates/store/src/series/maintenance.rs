@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use aklight_common::boxed;
 use aklight_protocol::api::RetentionSetting;
 use aklight_tsdb::{BlockMeta, DAY_MS, TsdbError};
 use tokio::time::{Instant, sleep, timeout};
@@ -110,6 +111,7 @@ pub async fn compact(partition: &Arc<Partition>, now_ms: i64) -> Result<(), Tsdb
 
 impl SeriesTasks {
     /// Runs the tasks until `stop` is cancelled.
+    #[boxed]
     pub async fn run(self, stop: CancellationToken) {
         tokio::join!(self.follow(&stop), self.maintain(&stop), self.compact(&stop));
     }

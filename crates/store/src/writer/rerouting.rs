@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use aklight_common::PartitionId;
 use aklight_common::record::RecordBatch;
+use aklight_common::{PartitionId, boxed};
 use tokio::time::{Instant, sleep};
 
 use super::BatchWriter;
@@ -20,6 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 impl BatchWriter {
     /// Stores the messages of [`Self::add_by_topic`], and waits until they are durable. Returns the partitions, as
     /// that method has named them, whose messages may not all be stored, each with the reason.
+    #[boxed]
     pub async fn flush_by_topic(&mut self) -> Vec<(PartitionId, StoreError)> {
         let (mut bodies, mut failed) = (Vec::new(), Vec::new());
         let appends = self.submit_with(|body| bodies.push(body.clone())).await;
