@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the source tree")]
 
 mod architecture;
+mod features;
 mod repository;
 mod serialized_names;
 mod source;
