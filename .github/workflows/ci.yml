@@ -23,8 +23,6 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # the upgrade tests build earlier commits
       - uses: mamba-org/setup-micromamba@v2
       - uses: Swatinem/rust-cache@v2
         with:
@@ -32,4 +30,7 @@ jobs:
           workspaces: |
             .
             crates/jobs
-      - run: .ci/run ${{ matrix.step }}
+      # The tests mount file systems and create network namespaces.
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.step }}
+      - name: Let the cache read the build
+        run: sudo chown --recursive "$USER" . ~/.cargo

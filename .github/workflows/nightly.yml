@@ -16,7 +16,7 @@ jobs:
   full:
     uses: ./.github/workflows/ci.yml
     with:
-      steps: '["release", "images", "long-simulation", "long-e2e"]'
+      steps: '["standalone", "instructions", "long-simulation", "images long-e2e"]'
 
   advisories:
     strategy:
