@@ -22,7 +22,7 @@ services:
     cap_drop: [ALL]
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     labels: { aklight.enable: "false" }
-    volumes: ["data:/app/data", "producer-key:/app/data/keys/producer", "spool:/app/spool"]
+    volumes: ["data:/app/data", "producer-key:/app/data/keys/producer"]
 
   # The broker and the consumer. They parse what clients send, so they are not root, and see nothing of the host.
   aklight:
@@ -31,16 +31,15 @@ services:
     depends_on: { prepare: { condition: service_completed_successfully } }
     stop_grace_period: 30s
     # The addresses in links and for clients follow AKLIGHT_ADDRESS, unless .env sets them. A shell computes
-    # them, because Compose 1.29 cannot use a variable in the default of another. A default must not contradict the
-    # former name of its variable, which .env may still set.
+    # them, because Compose 1.29 cannot use a variable in the default of another.
     entrypoint:
       - sh
       - -c
       - |
         [ "$${AKLIGHT_TLS:-}" = required ] && scheme=https || scheme=http
-        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-$${AKLIGHT_PAGE_URL:-$$scheme://${AKLIGHT_ADDRESS:-localhost}:7070}}"
-        export AKLIGHT_LISTEN_KAFKA="$${AKLIGHT_LISTEN_KAFKA:-$${AKLIGHT_KAFKA_LISTEN:-0.0.0.0:9092}}"
-        export AKLIGHT_LISTEN_MQTT="$${AKLIGHT_LISTEN_MQTT:-$${AKLIGHT_MQTT_LISTEN:-0.0.0.0:1883}}"
+        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-$$scheme://${AKLIGHT_ADDRESS:-localhost}:7070}"
+        export AKLIGHT_LISTEN_KAFKA="$${AKLIGHT_LISTEN_KAFKA:-0.0.0.0:9092}"
+        export AKLIGHT_LISTEN_MQTT="$${AKLIGHT_LISTEN_MQTT:-0.0.0.0:1883}"
         export AKLIGHT_KAFKA_ADVERTISE="$${AKLIGHT_KAFKA_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}}"
         export AKLIGHT_MQTT_ADVERTISE="$${AKLIGHT_MQTT_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_MQTT_PORT:-1883}}"
         exec aklight "$$@"

@@ -36,9 +36,9 @@ const GROUPS = [
   ['Admin', [['settings', 'Settings', settingsView], ['connect', 'Connect', connectView], ['access', 'Access', accessView], ['cluster', 'Cluster', clusterView]]],
 ];
 const ENTRIES = GROUPS.flatMap(([, entries]) => entries);
-/** Views without an entry, each with the entry that they belong to. `metrics` is the former name of `explore`.
+/** Views without an entry, each with the entry that they belong to.
  * @type {[string, string, Function][]} */
-const OTHER_VIEWS = [['h', '', hostView], ['c', '', containerView], ['metrics', 'explore', exploreView]];
+const OTHER_VIEWS = [['h', '', hostView], ['c', '', containerView]];
 // How long the UI waits for its first response before it says so.
 const CONNECT_NOTICE_DELAY_MS = 3000;
 

@@ -184,18 +184,12 @@ pub struct BrokerArgs {
     pub fsync: FsyncArg,
 
     /// With --fsync interval: how long after a sync the next one begins
-    #[arg(long, alias = "fsync-interval-ms", env = "AKLIGHT_FSYNC_INTERVAL", default_value = "1s",
+    #[arg(long, env = "AKLIGHT_FSYNC_INTERVAL", default_value = "1s",
           value_name = "DURATION", value_parser = parse_duration)]
     pub fsync_interval: Duration,
 
     /// Size at which a segment of the log is closed and the next one begins
-    #[arg(
-        long,
-        alias = "segment-bytes",
-        env = "AKLIGHT_SEGMENT_SIZE",
-        default_value = "64MiB",
-        value_name = "SIZE"
-    )]
+    #[arg(long, env = "AKLIGHT_SEGMENT_SIZE", default_value = "64MiB", value_name = "SIZE")]
     pub segment_size: ByteSize,
 
     /// How sealed segments are stored: compressed, if that saves at least a fifth, or as they were written
@@ -204,13 +198,13 @@ pub struct BrokerArgs {
 
     /// Maximum size on disk of each partition of the stream default, and of streams that set no retention; all streams
     /// together take at most four fifths of the disk. 0 removes both limits: records may fill the disk
-    #[arg(long, alias = "retention-bytes", env = "AKLIGHT_RETENTION_SIZE", default_value = "4GiB",
+    #[arg(long, env = "AKLIGHT_RETENTION_SIZE", default_value = "4GiB",
           value_name = "SIZE", value_parser = parse_size_limit)]
     pub retention_size: ByteSize,
 
     /// How long records are kept in the stream default, and in streams that set no time of their own. A quiet partition
     /// keeps them up to a tenth longer. 0 removes this limit
-    #[arg(long, alias = "retention-hours", env = "AKLIGHT_RETENTION", default_value = "7d",
+    #[arg(long, env = "AKLIGHT_RETENTION", default_value = "7d",
           value_name = "DURATION", value_parser = parse_duration)]
     pub retention: Duration,
 
@@ -238,7 +232,7 @@ pub struct BrokerArgs {
     pub max_inflight: ByteSize,
 
     /// Time without progress after which a client that does not read is disconnected
-    #[arg(long, alias = "slow-client-seconds", env = "AKLIGHT_SLOW_CLIENT_TIMEOUT", default_value = "30s",
+    #[arg(long, env = "AKLIGHT_SLOW_CLIENT_TIMEOUT", default_value = "30s",
           value_name = "DURATION", value_parser = parse_duration)]
     pub slow_client_timeout: Duration,
 

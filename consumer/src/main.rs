@@ -1,5 +1,5 @@
 //! `aklight-consumer`: the consumer as a separate program, for use in containers. The related commands
-//! (`check-rules`, `alerts retry`) belong to the program `aklight`.
+//! (`rules check`, `alerts retry`) belong to the program `aklight`.
 
 use std::process::ExitCode;
 

@@ -63,7 +63,7 @@ pub struct ProducerArgs {
     pub spool_dir: Option<PathBuf>,
 
     /// Maximum size of the samples kept in --spool-dir; the oldest are deleted first
-    #[arg(long, alias = "spool-bytes", env = "AKLIGHT_SPOOL_SIZE", value_name = "SIZE",
+    #[arg(long, env = "AKLIGHT_SPOOL_SIZE", value_name = "SIZE",
           default_value_t = SPOOL_SIZE_DEFAULT, value_parser = parse_spool_size)]
     pub spool_size: ByteSize,
 

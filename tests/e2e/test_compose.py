@@ -229,7 +229,7 @@ def test_kafka_and_mqtt_clients_get_the_addresses_of_their_network(project):
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("login-link", "#login="),
+        ("users login-link", "#login="),
         ("users", "NAME"),
         ("keys", "consumer"),
         ("topics", "/cpu"),

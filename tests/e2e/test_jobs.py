@@ -484,7 +484,7 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
         return {key: int(value) for key, value in (line.split("\t") for line in jobs.payloads("out/sums"))}
 
     jobs.run_only()
-    earlier_dead_letters = json.loads(jobs.aklight("job", "dead", "--output=json"))
+    earlier_dead_letters = json.loads(jobs.aklight("job", "dead-letters", "--output=json"))
     sums = "SELECT store_id, CAST(sum(final_amount) * 100 AS BIGINT) AS cents FROM transactions GROUP BY 1"
     expected = {str(row["store_id"]): row["cents"] for row in jobs.rows(sums)}
     jobs.write("map.py", MAP)
@@ -496,7 +496,7 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
         with timed(f"map and reduce with three bad records, {len(names[1:])} workers"):
             jobs.aklight("job", "run", job)
         assert stored_sums() == expected
-    dead_letters = json.loads(jobs.aklight("job", "dead", "sums", "--output=json"))
+    dead_letters = json.loads(jobs.aklight("job", "dead-letters", "sums", "--output=json"))
     assert sorted(dead_letter["record"][:4] for dead_letter in dead_letters) == ["bad1", "bad2", "bad3"]
     assert all(
         dead_letter["exit_code"] == 1 and dead_letter["error"].startswith("ValueError") for dead_letter in dead_letters
@@ -506,7 +506,7 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
         jobs.aklight("job", "retry", "sums")
     assert stored_sums() == {store: cents + 100 * (store in ("1", "2", "3")) for store, cents in expected.items()}
     assert len(jobs.payloads("out/sums")) == 10 + 10 + 3, "only the sums that have changed are written again"
-    assert json.loads(jobs.aklight("job", "dead", "--output=json")) == earlier_dead_letters
+    assert json.loads(jobs.aklight("job", "dead-letters", "--output=json")) == earlier_dead_letters
 
 
 @pytest.mark.parametrize(("victim", "successor"), [("server1", "server2"), ("worker1", "server1")])

@@ -332,15 +332,7 @@ class TestDailyUse:
             run("docker", "rm", "--force", "--volumes", "aklight-agent", check=False)
             run("docker", "volume", "rm", "aklight-spool", check=False)
         assert http(f"http://{host_address}:7070/livez").body
-        assert server.run("aklight login-link").startswith(f"http://{host_address}:7070/#login=")
-
-    def test_the_data_of_a_release_that_ran_as_root_is_taken_over(self, server, compose):
-        server.run(f"{compose} -f deploy/single.yml down")
-        script = "mkdir /data/spool && touch /data/spool/old && chown -R 0:10001 /data/*"
-        run("docker", "run", "--rm", "--volume=aklight-data:/data", "debian:bookworm-slim", "sh", "-c", script)
-        server.run(f"{compose} -f deploy/single.yml up -d && aklight login-link --wait")
-        assert query(server, 'last_over_time(aklight_value{topic="metrics/shop/orders"}[1h])') == ["42"]
-        run("docker", "exec", "aklight-collector", "test", "-e", "/app/spool/old")
+        assert server.run("aklight users login-link").startswith(f"http://{host_address}:7070/#login=")
 
     def test_one_setting_turns_on_https(self, readme, server, context, host_address, compose):
         expect(browser.open_page(context, f"http://{host_address}:7070/").locator("#plaintext")).to_be_visible()
@@ -356,7 +348,7 @@ class TestDailyUse:
     def test_every_setting_works_from_the_env_file(self, server, compose):
         server.run("printf '%s\\n' AKLIGHT_PUBLIC_URL=https://mon.example.com AKLIGHT_ID=nas >> deploy/.env")
         server.run(f"{compose} -f deploy/single.yml up -d")
-        assert server.run("aklight login-link --wait").startswith("https://mon.example.com/#login=")
+        assert server.run("aklight users login-link --wait").startswith("https://mon.example.com/#login=")
         wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/nas/cpu"}'))
 
 
@@ -365,7 +357,7 @@ class TestDailyUse:
 class TestJobs:
     def test_sql_and_jobs_work_with_the_profile(self, readme, server, jobs_image):
         server.run(readme.find("deploy/single.yml up"), timeout=900)
-        server.run("aklight login-link --wait")
+        server.run("aklight users login-link --wait")
         # The section on jobs must undo the variables that the section on queues exports.
         server.run(readme.find("queue send") + readme.find("export AWS_ENDPOINT_URL"))
         start, sql, job = map(readme.find, JOBS_BLOCKS)

@@ -290,9 +290,9 @@ def test_each_restart_of_a_host_is_marked_once(page, broker):
 
 
 @uses_history
-def test_the_links_of_earlier_releases_work(history_page, history_broker, screenshots):
+def test_explore_lists_custom_metrics(history_page, history_broker, screenshots):
     send(history_broker, data.custom_metrics(minutes=60))
-    go_to(history_page, "#/metrics")
+    go_to(history_page, "#/explore")
     expect(history_page.locator(".custom-metrics")).to_contain_text("metrics/shop/orders")
     # The pictures of the documents.
     if screenshots:

@@ -11,7 +11,7 @@ use clap::Args;
 #[derive(Debug, Clone, Default, Args)]
 pub struct ListenerArgs {
     /// Where Kafka clients connect, usually 127.0.0.1:9092; several addresses serve several networks [default: nowhere]
-    #[arg(long, alias = "kafka-listen", env = "AKLIGHT_LISTEN_KAFKA", value_name = "ADDR,…")]
+    #[arg(long, env = "AKLIGHT_LISTEN_KAFKA", value_name = "ADDR,…")]
     pub listen_kafka: Option<String>,
 
     /// For each address of --listen-kafka, the host:port at which its clients reach this broker [default: the host of
@@ -20,7 +20,7 @@ pub struct ListenerArgs {
     pub kafka_advertise: Option<String>,
 
     /// Where MQTT clients connect, usually 127.0.0.1:1883 [default: nowhere]
-    #[arg(long, alias = "mqtt-listen", env = "AKLIGHT_LISTEN_MQTT", value_name = "ADDR,…")]
+    #[arg(long, env = "AKLIGHT_LISTEN_MQTT", value_name = "ADDR,…")]
     pub listen_mqtt: Option<String>,
 
     /// The longest keep-alive that a client of MQTT 5 may use; a number means seconds, and 0 lets clients choose

@@ -34,7 +34,7 @@ pub struct SecurityArgs {
     pub settings_secret_file: Option<PathBuf>,
 
     /// Require authentication even if only this host can connect: for hosts that several users share
-    #[arg(long, alias = "closed", env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
+    #[arg(long, env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
     pub require_auth: bool,
 
     /// Turn authentication off even if other hosts can connect: all of them can read and change everything

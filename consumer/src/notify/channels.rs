@@ -25,7 +25,7 @@ pub struct ChannelArgs {
     #[command(flatten)]
     pub email: EmailArgs,
     /// The address of the web UI, with http:// or https://, for a link in each message
-    #[arg(long, alias = "page-url", env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
+    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
     pub public_url: Option<String>,
 }
 

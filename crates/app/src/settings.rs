@@ -14,11 +14,6 @@
 //! itself applies the precedence and shows the value in `--help`. Before that, each value in the file is
 //! checked separately, so that all errors in the file are reported at once, each with its line number.
 //!
-//! A flag that was renamed keeps its former name as a hidden clap `alias`. This module then accepts the former name in
-//! all three sources: as a flag, as a key, and as the variable `AKLIGHT_FORMER_NAME`. It is an error to give both names
-//! in one source, except for two variables with the same value. If the former name ends in a unit (`retention-hours`),
-//! a number gets that unit. If it is now one of the flag's values (`--csv` for `--output csv`), it selects that value.
-//!
 //! This is also the only module in the library that reads the environment. A file cannot have sections,
 //! because it belongs to one command. If arguments require each other, clap checks this for flags and
 //! variables, but not for values from the file. Settings cannot be changed while a process runs.
@@ -28,7 +23,7 @@
 )]
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{env, fs};
@@ -55,9 +50,15 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 const CONFIG_FLAG: &str = "config";
 const CONFIG_ENV: &str = "AKLIGHT_CONFIG";
 
-/// The unit suffixes of former flag names, each with the unit's symbol.
-const FORMER_UNITS: [(&str, &str); 4] =
-    [("hours", "h"), ("minutes", "m"), ("seconds", "s"), ("ms", "ms")];
+/// Variables that are refused, each with the one to use instead. Other unknown variables are ignored. Ignoring these
+/// would leave a broker without authentication, or lose data that the user meant to keep.
+const REFUSED_VARIABLES: [(&str, &str); 5] = [
+    ("AKLIGHT_CLOSED", "AKLIGHT_REQUIRE_AUTH"),
+    ("AKLIGHT_FSYNC_INTERVAL_MS", "AKLIGHT_FSYNC_INTERVAL"),
+    ("AKLIGHT_RETENTION_BYTES", "AKLIGHT_RETENTION_SIZE"),
+    ("AKLIGHT_RETENTION_HOURS", "AKLIGHT_RETENTION"),
+    ("AKLIGHT_SPOOL_BYTES", "AKLIGHT_SPOOL_SIZE"),
+];
 
 /// Warnings about secrets that were given on the command line, where every user of the host can read
 /// them. The warnings are kept here until they can be logged, because logging is set up only after the
@@ -86,22 +87,22 @@ pub fn parse_from<T: Parser>(
 ) -> Result<T, clap::Error> {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let mut command = with_config_flag(T::command());
-    let path = subcommand_path(&command, &args);
-    let commands = command_chain(&command, &path);
-    let mut errors = Vec::new();
-    let mut defaults = DefaultOverrides::new();
     if let Some(file) = config_file(&args) {
-        defaults = read_file(&commands, &file)
-            .map_err(|file_errors| errors = file_errors)
-            .unwrap_or_default();
+        let path = subcommand_path(&command, &args);
+        let defaults = read_file(&command_chain(&command, &path), &file)
+            .map_err(|errors| command.error(ErrorKind::InvalidValue, errors.join("\n  ")))?;
+        command = with_defaults(command, &path, &defaults);
     }
-    read_former_variables(&commands, &mut defaults, &mut errors);
-    if !errors.is_empty() {
-        return Err(command.error(ErrorKind::InvalidValue, errors.join("\n  ")));
-    }
-    let args = translate_former_flags(&commands, args);
-    command = with_defaults(command, &path, &defaults);
+
     let mut matches = command.try_get_matches_from_mut(args)?;
+    for (name, replacement) in REFUSED_VARIABLES {
+        // Docker Compose passes variables that are not set as empty strings.
+        if env::var_os(name).is_some_and(|value| !value.is_empty()) {
+            let message = format!("{name} is not supported: remove it, and set {replacement}");
+            return Err(command.error(ErrorKind::UnknownArgument, message));
+        }
+    }
+
     // `SECRET_WARNINGS` holds warnings about secrets on the command line. If a process reads its settings again, `set`
     // fails and the first warnings are kept.
     let _ = SECRET_WARNINGS.set(secrets_on_command_line(&command, &matches));
@@ -198,19 +199,11 @@ fn subcommand_path(command: &Command, args: &[OsString]) -> Vec<String> {
     path
 }
 
-/// A value that replaces the default of an argument.
-enum DefaultValue {
-    /// From the settings file.
-    File(Vec<String>),
-    /// From the argument's former environment variable.
-    FormerVariable { name: String, value: String },
-}
+/// The values of a settings file, keyed by the long name of the argument whose default they replace.
+type DefaultOverrides = BTreeMap<String, Vec<String>>;
 
-/// The replaced defaults, keyed by the long name of their argument.
-type DefaultOverrides = BTreeMap<String, DefaultValue>;
-
-/// Returns `text` with `unit` appended if it is a number, and unchanged otherwise. Used for settings that took only a
-/// number in earlier releases.
+/// Returns `text` with `unit` appended if it is a number, and unchanged otherwise. Used for arguments whose unit is
+/// optional, as in `aklight stress cpu 5`.
 #[must_use]
 pub fn with_default_unit(text: &str, unit: &str) -> String {
     let is_number = text.parse::<f64>().is_ok();
@@ -227,79 +220,6 @@ pub fn parse_size_limit(text: &str) -> Result<ByteSize, String> {
         return Err("this is less than one byte: add a unit, or write 0 for no limit".to_owned());
     }
     Ok(size)
-}
-
-/// Converts a value that was given under `name`, which may be a former name that ends in a unit.
-fn translate_value(name: &str, value: &str) -> String {
-    let unit = FORMER_UNITS.iter().find(|(word, _)| name.rsplit('-').next() == Some(word));
-    with_default_unit(value, unit.map_or("", |(_, unit)| unit))
-}
-
-fn former_names(arg: &Arg) -> Vec<&str> {
-    arg.get_aliases().unwrap_or_default()
-}
-
-/// Whether `name` was a flag without a value, and is now a value of `arg`.
-fn is_former_switch(arg: &Arg, name: &str) -> bool {
-    former_names(arg).contains(&name)
-        && arg.get_possible_values().iter().any(|value| value.get_name() == name)
-}
-
-/// Replaces the former flags that clap's aliases cannot handle, because their values have changed too.
-fn translate_former_flags(commands: &[&Command], args: Vec<OsString>) -> Vec<OsString> {
-    let mut translated = Vec::new();
-    let mut args = args.into_iter().peekable();
-    while let Some(text) = args.next_if(|text| text != "--") {
-        let flag = text.to_str().and_then(|text| text.strip_prefix("--")).unwrap_or_default();
-        let (name, value) = flag.split_once('=').map_or((flag, None), |(n, v)| (n, Some(v)));
-        let arg = find_arg(commands, name).filter(|(_, arg)| arg.get_long() != Some(name));
-        match (arg, value) {
-            (Some(_), Some(value)) => {
-                translated.push(format!("--{name}={}", translate_value(name, value)).into());
-            }
-            (Some((_, arg)), None) if is_former_switch(arg, name) => {
-                translated.push(format!("--{name}={name}").into());
-            }
-            (Some((_, arg)), None) if arg.get_action().takes_values() => {
-                let value = args.next_if(|value| value.to_str().is_some());
-                let value = value.map(|value| translate_value(name, &value.to_string_lossy()));
-                translated.push(text);
-                translated.extend(value.map(OsString::from));
-            }
-            _ => translated.push(text),
-        }
-    }
-    translated.extend(args);
-    translated
-}
-
-/// Adds the values of former environment variables to `defaults`, where they replace those of the file. A non-empty
-/// variable takes precedence over an empty one, because Docker Compose passes variables that are not set as empty
-/// strings.
-fn read_former_variables(
-    commands: &[&Command],
-    defaults: &mut DefaultOverrides,
-    errors: &mut Vec<String>,
-) {
-    let read = |name: &OsStr| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
-    for arg in commands.iter().flat_map(|command| settable_args(command)) {
-        let (Some(long), Some(current_name)) = (arg.get_long(), arg.get_env()) else { continue };
-        for former in former_names(arg) {
-            let name = format!("AKLIGHT_{}", former.to_uppercase().replace('-', "_"));
-            let Some(value) = read(name.as_ref()) else { continue };
-            let value = translate_value(former, &value);
-            match read(current_name).filter(|current| !current.is_empty()) {
-                None => {
-                    defaults.insert(long.to_owned(), DefaultValue::FormerVariable { name, value });
-                }
-                Some(current) if value.is_empty() || value == current => {}
-                Some(_) => errors.push(format!(
-                    "{name} is the former name of {}, and their values differ: remove one of them",
-                    current_name.display()
-                )),
-            }
-        }
-    }
 }
 
 /// Reads the settings file for the command that the user chose. If the file has errors, returns all of them.
@@ -321,26 +241,18 @@ fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec
             errors.push(format!("{location}: {}", unknown_key_error(key.get_ref(), commands)));
             continue;
         };
-        let list = match to_arg_values(value.get_ref()) {
-            Ok(list) if is_former_switch(arg, &long) && list == ["false"] => continue,
-            Ok(list) if is_former_switch(arg, &long) && list == ["true"] => Ok(vec![long.clone()]),
-            list => {
-                list.map(|list| list.iter().map(|value| translate_value(&long, value)).collect())
-            }
-        };
-        let checked = list.and_then(|list| {
+        let checked = to_arg_values(value.get_ref()).and_then(|list| {
             let list = join_for_arg(arg, list);
             check_values(owner, arg, &list).map(|()| list)
         });
-        let current = arg.get_long().unwrap_or_default();
         match checked {
-            Ok(list) if values.contains_key(current) => errors.push(format!(
-                "{location}: {current} is set twice (also by {} to {})",
+            Ok(list) if values.contains_key(&long) => errors.push(format!(
+                "{location}: {long} is set twice (also by {} to {})",
                 key.get_ref(),
                 list.join(",")
             )),
             Ok(list) => {
-                values.insert(current.to_owned(), DefaultValue::File(list));
+                values.insert(long, list);
             }
             Err(reason) => errors.push(format!("{location}: {long}: {reason}")),
         }
@@ -361,10 +273,10 @@ fn command_chain<'a>(command: &'a Command, path: &[String]) -> Vec<&'a Command> 
     commands
 }
 
-/// Finds the argument with the current or former name `long`, if a settings file may set it. `commands` holds the root
+/// Finds the argument with the name `long`, if a settings file may set it. `commands` holds the root
 /// command and the chosen subcommands, the outermost first. If several have such an argument, the innermost is used.
 fn find_arg<'a>(commands: &[&'a Command], long: &str) -> Option<(&'a Command, &'a Arg)> {
-    let has_name = |arg: &&Arg| arg.get_long() == Some(long) || former_names(arg).contains(&long);
+    let has_name = |arg: &&Arg| arg.get_long() == Some(long);
     commands
         .iter()
         .rev()
@@ -529,16 +441,11 @@ fn with_defaults(mut command: Command, path: &[String], defaults: &DefaultOverri
     command = command.mut_args(|arg| {
         match arg.get_long().and_then(|long| defaults.get(long)) {
             None => arg,
-            Some(DefaultValue::File(list)) => {
+            Some(list) => {
                 // An argument is a secret if `--help` hides the value of its environment variable. In that case,
                 // `--help` must also hide the default value, which comes from the settings file.
                 let hidden = arg.is_hide_env_values_set() || arg.is_hide_default_value_set();
                 arg.required(false).hide_default_value(hidden).default_values(list)
-            }
-            // The current variable is unset or empty, and must not override the default.
-            Some(DefaultValue::FormerVariable { name, value }) => {
-                let help = format!("{} [env: {name}]", arg.get_help().cloned().unwrap_or_default());
-                arg.env(Resettable::<clap::builder::OsStr>::Reset).default_value(value).help(help)
             }
         }
     });

@@ -44,7 +44,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use aklight_app::logging::LogArgs;
-use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, EXIT_USAGE, parse, with_config_flag};
+use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, parse, with_config_flag};
 use aklight_broker::BrokerArgs;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::login;
@@ -158,24 +158,6 @@ enum Command {
     /// Print the manual page, or write the pages of all commands into a directory
     #[command(hide = true)]
     Man(completions_and_man::ManArgs),
-    /// The former name of `rules check`
-    #[command(hide = true)]
-    CheckRules(rules::CheckRulesArgs),
-    /// The former name of `users login-link`
-    #[command(hide = true)]
-    LoginLink(login_link::LoginLinkArgs),
-    /// The former name of `debug fault`
-    #[command(hide = true)]
-    Fault(fault::FaultArgs),
-    /// The former name of `debug verify`
-    #[command(hide = true)]
-    Verify(verify::VerifyArgs),
-    /// The former name of the program aklight-chaos
-    #[command(hide = true, disable_help_flag = true)]
-    Chaos {
-        #[arg(allow_hyphen_values = true)]
-        args: Vec<String>,
-    },
 }
 
 /// The headings of `--help`, each with the first variant of [`Command`] below it.
@@ -264,13 +246,10 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Tail(args) => return tail::run(&args),
         Command::Sql(args) => return job::sql::run(&args),
         Command::Job(args) => return job::run(&args),
-        Command::Fault(args) => return fault::run(&args),
-        Command::Verify(args) => return verify::run(&args),
         Command::Backup(args) => return backup::backup(&args),
         Command::Restore(args) => return backup::restore(&args),
         Command::Doctor(args) => return doctor::run(&args),
         Command::Debug(args) => return debug::run(&args),
-        Command::CheckRules(args) => return rules::check(&args),
         Command::Rules(args) => return rules::run(&args),
         Command::Alerts(args) => return alerts::run(&args),
         Command::Produce(args) => block_on(produce::run(&args))?,
@@ -287,21 +266,12 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Queue(args) => block_on(queue::run(&args))?,
         Command::Topics(args) => block_on(topics::run(&args))?,
         Command::Cluster(args) => block_on(cluster::run(&args))?,
-        Command::LoginLink(args) => block_on(login_link::print(&args))?,
         Command::Users(args) => block_on(accounts::users::run(&args))?,
         Command::Keys(args) => block_on(accounts::keys::run(&args))?,
         Command::Secret(args) => secret::run(&args)?,
         Command::Forget(args) => block_on(forget::run(&args))?,
         Command::Completions(args) => completions_and_man::completions(&args, full_command())?,
         Command::Man(args) => completions_and_man::man(&args, full_command())?,
-        Command::Chaos { args } => {
-            let args = args.join(" ");
-            anstream::eprintln!(
-                "aklight: chaos tests are now a separate program: run `aklight-chaos {args}`. Build it with \
-                 `cargo build -p aklight -p aklight-chaos` in AKLight's source tree"
-            );
-            return Ok(ExitCode::from(EXIT_USAGE));
-        }
     }
     Ok(ExitCode::SUCCESS)
 }

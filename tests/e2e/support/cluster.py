@@ -40,13 +40,12 @@ class Broker:
         flags += [f"--listen={self.address}", f"--listen-http={self.host}:{self.http_port}"]
         if len(cluster.brokers) > 1:
             flags += [f"--listen-peer={self.host}:{self.peer_port}", f"--peers={cluster.peers}"]
-        # These are the spellings that the previous release, which the upgrade test starts, also accepts.
         if cluster.has_auth:
-            flags += ["--closed", f"--cluster-secret-file={cluster.secret_file}"]
+            flags += ["--require-auth", f"--cluster-secret-file={cluster.secret_file}"]
         if cluster.has_kafka:
-            flags.append(f"--kafka-listen={self.host}:{self.kafka_port}")
+            flags.append(f"--listen-kafka={self.host}:{self.kafka_port}")
         if cluster.has_mqtt:
-            flags.append(f"--mqtt-listen={self.host}:{self.mqtt_port}")
+            flags.append(f"--listen-mqtt={self.host}:{self.mqtt_port}")
         command = command or [cluster.program, "broker"]
         self.process = cluster.processes.start(f"broker{self.id}", *self.prefix, *command, *flags, **options)
 

@@ -72,7 +72,7 @@ class JobsDeployment:
         return self.aklight("sql", *arguments, **options)
 
     def rows(self, query):
-        return [json.loads(line) for line in self.sql("--json", query).splitlines()]
+        return [json.loads(line) for line in self.sql("--output=json", query).splitlines()]
 
     def server(self):
         """Returns the status of the active server, or None."""

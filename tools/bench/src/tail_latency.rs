@@ -123,10 +123,11 @@ pub fn run(program: &Path, config: TailConfig) -> Result<TailResults> {
     let retention_bytes = config.retention_bytes.unwrap_or(pause_bytes + pause_bytes / 2).max(1);
     // The broker must not disconnect the subscriber that pauses.
     let slow_client_seconds = pause_seconds + PAUSE_SECONDS_MAX;
-    let flags =
-        [("--retention-bytes", retention_bytes), ("--slow-client-seconds", slow_client_seconds)];
-    let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value.to_string()]);
-    let driver = Aklight { flags: flags.collect(), ..Aklight::new(program) };
+    let flags = vec![
+        format!("--retention-size={retention_bytes}"),
+        format!("--slow-client-timeout={slow_client_seconds}s"),
+    ];
+    let driver = Aklight { flags, ..Aklight::new(program) };
     let config = TailConfig { retention_bytes: Some(retention_bytes), ..config };
     let servers = ServerGroup::start(&driver, config.durability, false, 1)?;
     let mut tail_run =

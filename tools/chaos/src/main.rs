@@ -112,7 +112,7 @@ struct ChaosArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     brokers: u8,
     /// How long to inject faults
-    #[arg(long = "duration", alias = "minutes", default_value = "2m", value_name = "DURATION",
+    #[arg(long = "duration", default_value = "2m", value_name = "DURATION",
           value_parser = parse_duration_ms)]
     duration_ms: u64,
     /// The seed for the order of the faults [default: another one each time]

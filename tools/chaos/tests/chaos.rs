@@ -17,10 +17,10 @@ fn command(args: &[&str]) -> Command {
 }
 
 /// Starts `aklight-chaos` with one broker, whose data is in this directory.
-fn start_chaos(dir: &Path, minutes: &str, flags: &[&str]) -> RunningProcess {
+fn start_chaos(dir: &Path, duration: &str, flags: &[&str]) -> RunningProcess {
     let dir = format!("--dir={}", dir.display());
     let mut args = vec!["--brokers=1", "--records-per-second=300", &dir];
-    args.extend(["--minutes", minutes]);
+    args.extend(["--duration", duration]);
     args.extend(flags);
     RunningProcess::start(command(&args))
 }
@@ -37,7 +37,7 @@ fn parse_count(lines: &[String], prefix: &str, word: &str) -> u64 {
 fn a_run_with_faults_loses_no_data_and_cleans_up() {
     let parent = tempfile::tempdir().expect("a directory");
     let dir = parent.path().join("chaos");
-    let mut chaos = start_chaos(&dir, "0.1", &["--seed=3"]);
+    let mut chaos = start_chaos(&dir, "6s", &["--seed=3"]);
     chaos.wait_for(&["starting the load"]);
     let processes = children(chaos.child.id());
     assert_eq!(processes.len(), 1, "{processes:?}");
@@ -61,7 +61,7 @@ fn a_run_with_faults_loses_no_data_and_cleans_up() {
 fn sigint_ends_the_faults_verifies_and_cleans_up() {
     let parent = tempfile::tempdir().expect("a directory");
     let dir = parent.path().join("chaos");
-    let mut chaos = start_chaos(&dir, "60", &[]);
+    let mut chaos = start_chaos(&dir, "3600s", &[]);
     // `aklight-chaos` prints the broker's name when it injects a fault. The test waits for this name, so
     // that SIGINT arrives during the first fault.
     chaos.wait_for(&["starting the load"]);
@@ -77,7 +77,7 @@ fn sigint_ends_the_faults_verifies_and_cleans_up() {
 #[test]
 fn brokers_exit_when_the_chaos_process_is_killed() {
     let parent = tempfile::tempdir().expect("a directory");
-    let mut chaos = start_chaos(&parent.path().join("chaos"), "60", &[]);
+    let mut chaos = start_chaos(&parent.path().join("chaos"), "3600s", &[]);
     chaos.wait_for(&["starting the load"]);
     let broker = children(chaos.child.id())[0].0;
     chaos.signal(Signal::SIGKILL);

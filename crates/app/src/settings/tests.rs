@@ -15,7 +15,6 @@ struct TestCli {
 }
 
 #[derive(Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "parsed once")]
 enum TestCommand {
     Broker(BrokerFlags),
     Other,
@@ -39,14 +38,6 @@ struct BrokerFlags {
     quiet: bool,
     #[arg(long, requires = "quiet")]
     needs_quiet: Option<String>,
-    #[arg(long, env = "AKLIGHT_TEST_AGE", alias = "test-age-hours")]
-    age: Option<String>,
-    #[arg(long, env = "AKLIGHT_TEST_AUTH", alias = "test-closed")]
-    auth: bool,
-    #[arg(long, value_parser = ["csv", "json"], aliases = ["csv", "json"])]
-    output: Option<String>,
-    #[arg(last = true)]
-    rest: Vec<String>,
 }
 
 fn with_file(content: &str, extra_args: &[&str]) -> Result<BrokerFlags, String> {
@@ -103,63 +94,6 @@ fn in_an_environment_with_a_port() {
     let file = "data-dir = '/d'\nport = 7001";
     assert_eq!(with_file(file, &[]).expect("parsed").port, 7003);
     assert_eq!(with_file(file, &["--port=7004"]).expect("parsed").port, 7004);
-}
-
-#[test]
-fn former_flags_and_keys_are_translated() {
-    let parse = |file: &str, flags: &[&str]| {
-        let flags = with_file(&format!("data-dir = '/d'\n{file}"), flags)?;
-        Ok::<_, String>(format!(
-            "{:?} {} {:?} {:?}",
-            flags.age, flags.auth, flags.output, flags.rest
-        ))
-    };
-    let expected = Ok(r#"Some("24h") true Some("csv") []"#.to_owned());
-    assert_eq!(parse("", &["--test-age-hours", "24", "--test-closed", "--csv"]), expected);
-    assert_eq!(
-        parse("test_age_hours = 24\ntest-closed = true\ncsv = true\njson = false", &[]),
-        expected
-    );
-    let file = "age = '1h'\nauth = false\noutput = 'json'";
-    assert_eq!(parse(file, &["--csv", "--test-closed", "--test-age-hours=24"]), expected);
-    assert_eq!(parse("", &["--", "--csv"]), Ok(r#"None false None ["--csv"]"#.to_owned()));
-    for (file, flags, expected) in [
-        ("auth = false\ntest-closed = true", &[][..], "auth is set twice"),
-        ("", &["--age=1h", "--test-age-hours=2"], "cannot be used multiple times"),
-        ("", &["--csv", "--output=json"], "cannot be used multiple times"),
-    ] {
-        let error = parse(file, flags).expect_err(expected);
-        assert!(error.contains(expected), "{error}");
-    }
-}
-
-#[test]
-fn a_former_variable_has_the_precedence_of_a_variable_and_must_not_contradict() {
-    let (former, current) = ("AKLIGHT_TEST_AGE_HOURS", "AKLIGHT_TEST_AGE");
-    let closed = ("AKLIGHT_TEST_CLOSED", "true");
-    run_with_env("in_an_environment_with_an_age", &[closed, (former, "24")]);
-    for (old, new) in [("24", ""), ("", "24h"), ("24", "24h")] {
-        run_with_env("in_an_environment_with_an_age", &[closed, (former, old), (current, new)]);
-    }
-    run_with_env("in_a_contradictory_environment", &[closed, ("AKLIGHT_TEST_AUTH", "false")]);
-}
-
-#[test]
-#[ignore = "run by another test with its own environment"]
-fn in_an_environment_with_an_age() {
-    let file = "data-dir = '/d'\nage = '1h'\nauth = false";
-    let flags = with_file(file, &[]).expect("parsed");
-    assert_eq!((flags.age.as_deref(), flags.auth), (Some("24h"), true));
-    assert_eq!(with_file(file, &["--age=2h"]).expect("parsed").age.as_deref(), Some("2h"));
-}
-
-#[test]
-#[ignore = "run by another test with its own environment"]
-fn in_a_contradictory_environment() {
-    assert_error(
-        "data-dir = '/d'",
-        &["AKLIGHT_TEST_CLOSED is the former name of AKLIGHT_TEST_AUTH"],
-    );
 }
 
 #[test]

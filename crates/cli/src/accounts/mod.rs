@@ -49,11 +49,11 @@ struct PermissionArgs {
     role: Vec<String>,
     /// A permission; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or
     /// producer or consumer and the ids that may be used ('producer web-*')
-    #[arg(long, alias = "right", value_parser = parse_permission)]
+    #[arg(long, value_parser = parse_permission)]
     permission: Vec<String>,
     /// Allow a producer with this --id to report its host, its containers, its local exporters and its StatsD
     /// metrics, and nothing about other hosts; may be repeated
-    #[arg(long, alias = "machine", value_name = "ID",
+    #[arg(long, value_name = "ID",
           value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
     host: Vec<String>,
     /// The maximum number of HTTP requests and protocol lines per second and broker; 0 for no limit

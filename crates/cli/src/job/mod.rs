@@ -54,7 +54,6 @@ enum JobSubcommand {
         common: CommonArgs,
     },
     /// List the records for which a job's programs have failed, or that do not fit its tables
-    #[command(alias = "dead")]
     DeadLetters {
         /// The job [default: all]
         name: Option<String>,

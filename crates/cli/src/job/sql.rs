@@ -31,7 +31,7 @@ pub struct SqlArgs {
     file: Option<PathBuf>,
     /// How to print the result [default: table, or csv in a pipe]
     // AKLIGHT_OUTPUT is not read, so that it does not change what existing scripts get from this command.
-    #[arg(long, short, aliases = ["csv", "json"], value_name = "FORMAT", conflicts_with = "parquet")]
+    #[arg(long, short, value_name = "FORMAT", conflicts_with = "parquet")]
     output: Option<SqlOutput>,
     /// Write the result to a Parquet file
     #[arg(long, value_name = "FILE")]

@@ -92,7 +92,7 @@ struct CreateArgs {
     #[command(flatten)]
     name: NameArgs,
     /// The visibility timeout: how long a received message is hidden from other workers; 30s by default
-    #[arg(long, alias = "hold", value_name = "DURATION", value_parser = parse_duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     visibility_timeout: Option<u64>,
     /// How long each message waits before it is delivered
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
@@ -104,7 +104,7 @@ struct CreateArgs {
     #[arg(long, value_name = "N")]
     attempts: Option<u32>,
     /// The queue for dead letters; by default the name with .dead
-    #[arg(long, alias = "dead", value_name = "QUEUE")]
+    #[arg(long, value_name = "QUEUE")]
     dead_letter_queue: Option<QueueName>,
 }
 

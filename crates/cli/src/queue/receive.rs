@@ -32,10 +32,10 @@ pub(super) struct ReceiveArgs {
     wait: Duration,
     /// Do not acknowledge the messages; they are redelivered after the visibility timeout, which counts as a failed
     /// attempt
-    #[arg(long, alias = "keep")]
+    #[arg(long)]
     no_ack: bool,
     /// The visibility timeout for --no-ack; that of the queue by default
-    #[arg(long, alias = "hold", value_name = "DURATION", requires = "no_ack", value_parser = parse_duration_ms)]
+    #[arg(long, value_name = "DURATION", requires = "no_ack", value_parser = parse_duration_ms)]
     visibility_timeout: Option<u64>,
     #[command(flatten)]
     http: HttpArgs,

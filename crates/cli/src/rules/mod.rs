@@ -1,5 +1,4 @@
-//! `aklight rules`: manages stored rules, and checks and tests a rule file. `aklight check-rules` is the old
-//! name of `aklight rules check`.
+//! `aklight rules`: manages stored rules, and checks and tests a rule file.
 
 mod replay;
 

@@ -65,7 +65,7 @@ pub struct UpArgs {
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     allow_faults: bool,
     /// Require authentication, for hosts that several users share; the secret is DIR/cluster.secret
-    #[arg(long, alias = "closed", env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
+    #[arg(long, env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
     require_auth: bool,
     /// The directory for the logs, the offsets and samples that are not sent yet [default: up in /var/lib/aklight for
     /// root, in ~/.local/state/aklight for others]

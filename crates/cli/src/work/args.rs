@@ -32,7 +32,7 @@ pub struct WorkArgs {
           value_parser = value_parser!(u32).range(1..=JOBS_MAX))]
     pub jobs: u32,
     /// The visibility timeout, which is extended while the command runs: how long a message waits if this host fails
-    #[arg(long = "visibility-timeout", alias = "hold", env = "AKLIGHT_VISIBILITY_TIMEOUT", default_value = "30s",
+    #[arg(long = "visibility-timeout", env = "AKLIGHT_VISIBILITY_TIMEOUT", default_value = "30s",
           value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, VISIBILITY_TIMEOUT_MS_MIN, VISIBILITY_TIMEOUT_MS_MAX))]
     pub visibility_timeout_ms: u32,

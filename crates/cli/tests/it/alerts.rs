@@ -323,7 +323,7 @@ fn rules_are_replayed_from_an_offset_or_a_time() {
     assert_eq!(test("6m").lines().count(), 2, "the first five minutes are left out");
     assert_eq!(test("1").lines().count(), 2, "without the first record");
     assert!(stdout_of(&["rules", "check", &rules]).contains("no errors"));
-    assert!(stdout_of(&["check-rules", &rules]).contains("no errors"));
+    assert!(stdout_of(&["rules", "check", &rules]).contains("no errors"));
     let invalid = run(&["rules", "test", &rules, "--from", "soon", &broker.brokers]);
     assert_eq!(invalid.status.code(), Some(2));
 }

@@ -45,8 +45,7 @@ const COMMANDS: [&str; 35] = [
     "stress",
 ];
 
-const HIDDEN_COMMANDS: [&str; 6] =
-    ["check-rules", "completions", "man", "login-link", "fault", "verify"];
+const HIDDEN_COMMANDS: [&str; 2] = ["completions", "man"];
 
 fn check(args: &[&str], code: i32, expected: &[&str]) {
     let output = run(args);
@@ -76,6 +75,25 @@ fn a_daemon_has_the_same_flags_after_a_common_flag() {
     let help = |args: &[&str]| run(args).stdout;
     for daemon in ["broker", "producer", "consumer"] {
         assert_eq!(help(&[daemon, "--help"]), help(&["--log-level=info", daemon, "--help"]));
+    }
+}
+
+#[test]
+fn a_variable_that_is_unsafe_to_ignore_stops_the_start() {
+    for (program, dir_flag, variable, replacement) in [
+        ("broker", "--data-dir", "AKLIGHT_CLOSED", "AKLIGHT_REQUIRE_AUTH"),
+        ("serve", "--dir", "AKLIGHT_CLOSED", "AKLIGHT_REQUIRE_AUTH"),
+        ("up", "--dir", "AKLIGHT_CLOSED", "AKLIGHT_REQUIRE_AUTH"),
+        ("broker", "--data-dir", "AKLIGHT_RETENTION_HOURS", "AKLIGHT_RETENTION"),
+    ] {
+        // The directory cannot be created, so a program that ignores the variable fails with another error.
+        let mut command = aklight(&[program, dir_flag, "/dev/null/data"]);
+        let output = command.env(variable, "1").output().expect("ran");
+
+        let text = String::from_utf8_lossy(&output.stderr);
+        let expected = format!("{variable} is not supported: remove it, and set {replacement}");
+        assert_eq!(output.status.code(), Some(2), "{program}: {text}");
+        assert!(text.contains(&expected), "{program}: {text}");
     }
 }
 
@@ -183,7 +201,7 @@ fn the_sample_config_files_are_valid_and_complete() {
 #[test]
 fn completions_and_manual_pages_cover_every_command() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        check(&["completions", shell], 0, &["aklight", "check-rules", "from-start"]);
+        check(&["completions", shell], 0, &["aklight", "login-link", "from-start"]);
     }
     check(&["man"], 0, &[".TH aklight", "aklight\\-up"]);
     let temp = temp_dir();

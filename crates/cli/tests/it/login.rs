@@ -372,9 +372,9 @@ fn every_command_explains_how_to_give_a_key() {
         "alerts test",
         "doctor",
         "debug events",
-        "fault 1 alive",
+        "debug fault 1 alive",
         "forget web1",
-        "verify",
+        "debug verify",
         "rules test rules.toml",
     ] {
         let words: Vec<_> = command.split(' ').collect();

@@ -7,7 +7,6 @@ mod backup;
 mod client_commands;
 mod cluster;
 mod command_line;
-mod compatibility;
 mod data_compatibility;
 mod docs;
 mod login;

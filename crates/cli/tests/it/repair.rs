@@ -22,7 +22,7 @@ fn produce(cluster: &Cluster, round: u32) {
 }
 
 fn verify(args: &[&str]) -> (Option<i32>, String) {
-    let output = run(&[&["verify"], args].concat());
+    let output = run(&[&["debug", "verify"], args].concat());
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

@@ -24,7 +24,7 @@ pub struct LoginArgs {
     #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = parse_path, help_heading = "Login")]
     ca: Option<PathBuf>,
     /// Send the key without TLS even to another host; everybody on the network can then read it
-    #[arg(long, alias = "plain-key", env = "AKLIGHT_ALLOW_PLAINTEXT_AUTH",
+    #[arg(long, env = "AKLIGHT_ALLOW_PLAINTEXT_AUTH",
           value_parser = clap::builder::FalseyValueParser::new(), action = clap::ArgAction::SetTrue, help_heading = "Login")]
     allow_plaintext_auth: bool,
 }

@@ -129,8 +129,7 @@ impl SystemDriver for Aklight {
         command.args(&self.flags);
         if self.require_auth {
             write_secret(config.dir)?;
-            // The bench uses the former names of flags, so that it can measure the previous release too.
-            command.arg("--closed");
+            command.arg("--require-auth");
         }
         if self.kind == AklightMode::OnePartition {
             command.args(["--partitions", "1"]);

@@ -65,9 +65,9 @@ impl SystemDriver for AklightListener {
         let own = ServerAddresses { clients: unused, ..config.own };
         let mut command = self.broker.command(program, &ServerConfig { own, ..*config })?;
         let flag = if self.protocol == ListenerProtocol::Mqtt {
-            "--mqtt-listen"
+            "--listen-mqtt"
         } else {
-            "--kafka-listen"
+            "--listen-kafka"
         };
         command.arg(flag).arg(config.own.clients.to_string());
         Ok(command)
