@@ -2,7 +2,7 @@
 //!
 //! The files of AKLight are private because they show which programs run on a host, and contain contact details.
 //! [`set_private_umask`] sets the umask, so that new files get mode 0600 and new directories get mode 0700.
-//! [`restrict`] restricts existing files that an earlier version left accessible to other users.
+//! [`restrict`] restricts existing files that other users can access, such as a copy or a new volume.
 //!
 //! The permissions of a directory itself are changed only if it holds nothing but AKLight's files, because other
 //! programs may need the directory, as with `--offsets-dir /var/lib`. Files and directories of other users are skipped,

@@ -6,8 +6,6 @@
 //!  broker2               7001      7071               7091       9093      1884  DIR/data/broker2
 //! ```
 //!
-//! The first version of `up` ran only one broker, with the directory `DIR/data`. Such a directory can still be used.
-//!
 //! Invariant: an existing cluster keeps its number of brokers. A cluster of one broker is not extended to three,
 //! although three is the default. A cluster of three brokers is not run with only one.
 
@@ -34,12 +32,10 @@ pub const PORT_DEFAULT: u16 = 7000;
 /// The highest allowed client port of the first broker. It leaves space for all other ports, which have higher numbers.
 pub const PORT_MAX: u16 = u16::MAX - PEER_PORT_OFFSET - (BROKERS_MAX as u16 - 1);
 
-/// The brokers to run, and a note for the user.
+/// The brokers to run, and notes for the user.
 #[derive(Debug, Default)]
 pub struct ClusterLayout {
     pub brokers: Vec<BrokerSpec>,
-    /// A message that explains the number of brokers. It is set only if the number may surprise the user.
-    pub note: Option<String>,
     /// The URL at which browsers reach the broker's web UI, if the user has given one with `--public-url`.
     pub public_url: Option<String>,
     /// Messages for the user that state at which addresses Kafka and MQTT are served, or why they are not served.
@@ -74,17 +70,11 @@ impl ClusterLayout {
     /// layout of a new cluster with `requested` brokers, or with the default number if `requested` is `None`.
     pub fn new(dir: &Path, port: u16, requested: Option<usize>) -> anyhow::Result<Self> {
         let data = dir.join("data");
-        let spec = |id: usize, data: PathBuf| BrokerSpec::new(id, port, data);
         if data.join(IDENTITY_FILE).exists() {
-            ensure_same_count(&data, 1, requested)?;
-            let note = requested.is_none().then(|| {
-                format!(
-                    "{} holds a cluster of one broker, which starts again; for {BROKERS_DEFAULT} \
-                     brokers, start a new cluster with another --dir",
-                    data.display()
-                )
-            });
-            return Ok(Self { brokers: vec![spec(1, data)], note, ..Self::default() });
+            bail!(
+                "{} is the data directory of a single broker, not of `aklight up`: choose another --dir",
+                data.display()
+            );
         }
         let broker_dir = |id: usize| data.join(format!("broker{id}"));
         let highest_id =
@@ -99,7 +89,7 @@ impl ClusterLayout {
             }
             None => requested.unwrap_or(BROKERS_DEFAULT),
         };
-        let brokers = (1..=count).map(|id| spec(id, broker_dir(id))).collect();
+        let brokers = (1..=count).map(|id| BrokerSpec::new(id, port, broker_dir(id))).collect();
         Ok(Self { brokers, ..Self::default() })
     }
 
@@ -225,8 +215,7 @@ fn join(items: impl Iterator<Item = String>) -> String {
 mod tests {
     use super::*;
 
-    /// Creates a temporary directory with one broker directory for each of `names`. An empty name stands for the layout
-    /// of the first version, in which the only broker uses `data` itself.
+    /// Creates a temporary directory with one broker directory for each of `names`. An empty name stands for `data`.
     fn dir_with(names: &[&str]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().expect("a directory");
         for name in names {
@@ -254,17 +243,17 @@ mod tests {
 
     #[test]
     fn an_existing_directory_keeps_its_broker_count() {
-        assert_eq!((brokers(&[""], None), brokers(&[""], Some(1))), (Ok(1), Ok(1)));
-        assert!(brokers(&[""], Some(3)).expect_err("refused").contains("--brokers 1"));
         let three = ["broker1", "broker2", "broker3"];
         assert_eq!((brokers(&three, None), brokers(&three, Some(3))), (Ok(3), Ok(3)));
         assert!(brokers(&three, Some(5)).expect_err("refused").contains("--brokers 3"));
         assert_eq!(brokers(&["broker1", "broker2"], None), Ok(3), "the third directory is lost");
         assert_eq!(brokers(&["broker1"], None), Ok(1));
-        let old = dir_with(&[""]);
-        let layout = ClusterLayout::new(old.path(), 7000, None).expect("a layout");
-        assert!(layout.note.expect("a note").contains("a cluster of one broker"));
-        assert_eq!(layout.brokers[0].data, old.path().join("data"));
+    }
+
+    #[test]
+    fn the_directory_of_a_single_broker_is_refused() {
+        let error = brokers(&[""], None).expect_err("refused");
+        assert!(error.contains("choose another --dir"), "{error}");
     }
 
     #[test]

@@ -147,9 +147,6 @@ impl Supervisor {
 
     /// Runs until all processes have ended.
     pub fn run(mut self) -> anyhow::Result<ExitCode> {
-        if let Some(note) = self.layout.note.take() {
-            self.log(&note);
-        }
         let now_ms = self.clock.monotonic_ms();
         self.in_stage(STAGE_BROKERS).for_each(|broker| broker.schedule_start(now_ms));
         loop {

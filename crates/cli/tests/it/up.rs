@@ -10,8 +10,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::support::{
-    BrokerProcess, RunningProcess, aklight, children, error_of, free_port, free_ports, is_alive,
-    run, send, serve_command, stdout_of, temp_dir, wait_until,
+    RunningProcess, aklight, children, error_of, free_port, free_ports, is_alive, run, send,
+    serve_command, stdout_of, temp_dir, wait_until,
 };
 
 fn up(port: u16, dir: &Path, extra_args: &[&str]) -> RunningProcess {
@@ -169,7 +169,7 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
     let dir = temp_dir();
     let port = free_ports(3);
     for extra_args in [&["--brokers=3"][..], &[]] {
-        // An earlier version of AKLight let other users read its directories and files. The test sets those
+        // Other users can often read directories and files that were copied. The test sets those
         // permissions, to check that `aklight up` makes everything private.
         for path in walk_dir(dir.path()) {
             let mode = if path.is_dir() { 0o755 } else { 0o644 };
@@ -188,18 +188,6 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
     }
     let text = error_of(&["up", "--brokers=5", "--dir", dir.path().to_str().expect("text")]);
     assert!(text.contains("--brokers 3"), "{text}");
-
-    // `aklight up` must also accept the directory layout of AKLight's first version: one broker, with its files
-    // directly in `data/`. The test creates such a directory.
-    let old = temp_dir();
-    let broker = BrokerProcess::start_on(port, &old.path().join("data"), &[]);
-    let brokers = format!("--brokers=127.0.0.1:{port}");
-    stdout_of(&["produce", "a", "k", "kept", &brokers]);
-    broker.terminate();
-    let mut up = up(port, old.path(), &[]);
-    up.wait_for(&["up ", "a cluster of one broker"]);
-    up.wait_for(&["up ", "ready"]);
-    assert!(stdout_of(&["fetch", "a", &brokers]).contains("kept"));
 }
 
 /// Tests `aklight serve` as an init system would run it. The command must keep all data in one directory.
