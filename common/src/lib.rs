@@ -20,7 +20,6 @@ pub mod pattern;
 pub mod queue;
 pub mod quota;
 pub mod record;
-mod renamed_field;
 pub mod sample;
 pub mod series;
 pub mod text;

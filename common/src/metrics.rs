@@ -55,10 +55,8 @@ pub struct MetricDescriptor {
     pub directions: &'static [&'static str],
     /// Whether this metric of a container is measured only every few seconds, because a value for every second is not
     /// needed.
-    #[serde(rename = "is_seldom")]
     pub is_low_frequency: bool,
     /// The noun phrase for the value in a sentence about a container, such as an alert message.
-    #[serde(rename = "words")]
     pub phrase: &'static str,
     /// The heading of the metric's chart.
     pub title: &'static str,

@@ -251,7 +251,6 @@ impl_string_conversions!(QueueName, Receipt);
 #[serde(default)]
 pub struct QueueSettings {
     /// The visibility timeout in milliseconds, for workers that do not set their own. The default is 30 s.
-    #[serde(rename = "hold_ms")]
     #[cfg_attr(feature = "openapi", schema(required))]
     pub visibility_timeout_ms: u32,
     /// The delay in milliseconds, for messages that do not set their own.
@@ -261,12 +260,10 @@ pub struct QueueSettings {
     #[cfg_attr(feature = "openapi", schema(required))]
     pub ttl_ms: Option<u64>,
     /// The number of attempts after which a message becomes a dead letter, or null for no limit. The default is 5.
-    #[serde(rename = "attempts")]
     #[cfg_attr(feature = "openapi", schema(required))]
     pub max_attempts: Option<u32>,
     /// The queue that receives the messages that have used up their attempts (dead letters). The default is this
     /// queue's name plus `.dead`. If the name already ends in `.dead`, there is no default, and attempts are unlimited.
-    #[serde(rename = "dead")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, required))]
     pub dead_letter_queue: Option<QueueName>,
     /// Values that the broker only stores, such as the tags and attributes of an SQS queue.
@@ -333,13 +330,10 @@ pub struct QueueCounts {
     /// Messages that the queue has accepted since it was created. Duplicates are not counted.
     pub sent: u64,
     /// Messages that wait for a worker, or for an earlier message of their group.
-    #[serde(rename = "waiting")]
     pub ready: u64,
     /// Messages whose delay has not passed.
     pub delayed: u64,
     /// Messages that were received and are not acknowledged yet.
-    #[serde(flatten, with = "InFlightField")]
-    #[cfg_attr(feature = "openapi", schema(value_type = InFlightField, inline))]
     pub in_flight: u64,
     /// Messages on their way to another queue.
     pub moving: u64,
@@ -349,8 +343,6 @@ pub struct QueueCounts {
     #[serde(default)]
     pub dead_lettered: u64,
 }
-
-crate::renamed_field!(InFlightField, "in_flight", "in_hand");
 
 /// The description of a queue that clients get: its settings and its current counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -401,18 +393,6 @@ mod tests {
         let too_high = "18446744073709551615.1";
         for invalid in ["", "17", "17.0", "18-17.1", "+1.1", "0-4294967295.1", "1.1.1", too_high] {
             assert!(invalid.parse::<Receipt>().is_err(), "{invalid}");
-        }
-    }
-
-    #[test]
-    fn the_in_flight_count_is_written_under_both_names_and_read_from_either() {
-        let counts = QueueCounts { in_flight: 7, ..QueueCounts::default() };
-        let both = serde_json::json!(counts);
-        assert_eq!([&both["in_flight"], &both["in_hand"]], [7, 7]);
-        for removed in ["in_flight", "in_hand", "neither"] {
-            let mut json = both.clone();
-            json.as_object_mut().expect("an object").remove(removed);
-            assert_eq!(QueueCounts::deserialize(json).expect(removed), counts);
         }
     }
 

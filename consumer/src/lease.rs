@@ -419,8 +419,7 @@ fn parse_record(message: &Message) -> LeaseRecord {
     let attempt = record["attempt"].as_u64().unwrap_or_default();
     let sequence = record["sequence"].as_u64().unwrap_or(u64::MAX).min(offset.0 + 1);
     let epoch = record["epoch"].as_u64().unwrap_or_default();
-    // Earlier releases do not write this field.
-    let evaluating = !released && record["evaluating"] != false;
+    let evaluating = !released && record["evaluating"] == true;
     let restoring = record["restoring"] == true;
     LeaseRecord {
         partition,

@@ -52,10 +52,7 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
     }
     file_mode::set_private_umask();
     let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
-    let email = notifiers.iter().find(|notifier| notifier.channel() == Channel::Email);
-    let recipients = email.map(Notifier::destinations).unwrap_or_default();
-    let taken = dead_letter_file.take()?.into_iter();
-    let dead_letters: Vec<_> = taken.flat_map(|it| it.split_by_recipient(&recipients)).collect();
+    let dead_letters = dead_letter_file.take()?;
     if dead_letters.is_empty() {
         return Ok((0, 0));
     }

@@ -92,10 +92,7 @@ impl Sample {
         sample.irregular = interval_ms.is_none();
         if is_series {
             sample.set_series_interval(interval_ms.unwrap_or(SERIES_INTERVAL_MS_DEFAULT));
-            // Earlier releases have these flags in the record of each sample.
-            sample.irregular |=
-                interval_ms.is_none() || sample.flag("interval_assumed") == Some(true);
-            sample.repeated = sample.flag("repeated") == Some(true);
+            sample.irregular |= interval_ms.is_none();
         }
         Ok(sample)
     }

@@ -24,22 +24,20 @@ pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress
 /// The maximum number of mutes that a consumer reports. If there are more, those that expire last are reported.
 const MUTES_MAX: usize = 100;
 
-/// The maximum length of each text of a reported mute, in characters. The state of an older release may hold longer
-/// ones.
+/// The maximum length of each text of a reported mute, in characters. An edited state file may hold longer ones.
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The maximum number of rule names that a consumer reports.
 pub(crate) const NAMES_MAX: usize = 100;
 
 /// The fields of a status record that [`InheritedStatus`] reads.
-pub(crate) const INHERITED_FIELDS: [&str; 3] = ["added", "mutes", "notifications"];
+pub(crate) const INHERITED_FIELDS: [&str; 3] = ["runtime_rules", "mutes", "notifications"];
 
 /// The part of a consumer's status that its successor restores.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct InheritedStatus {
     /// `None` if the record is not a status, as after `aklight forget`.
-    #[serde(rename = "added")]
     pub runtime_rules: Option<Vec<RuntimeRule>>,
     pub mutes: Vec<MuteStatus>,
     pub notifications: NotificationIds,
@@ -58,7 +56,6 @@ pub struct NotificationIds {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct ConsumerStatus {
     /// The number of hosts whose samples are evaluated.
-    #[serde(rename = "machines")]
     pub hosts: usize,
     /// The number of containers whose samples are evaluated.
     pub containers: usize,
@@ -71,7 +68,6 @@ pub struct ConsumerStatus {
     /// The rules that cannot fire, and why.
     pub rule_warnings: Vec<RuleWarning>,
     /// The rules that users added on the web UI.
-    #[serde(rename = "added")]
     pub runtime_rules: Vec<RuntimeRule>,
     /// The channels that are configured.
     pub channels: Vec<Channel>,

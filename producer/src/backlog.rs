@@ -200,7 +200,7 @@ mod tests {
     use crate::spool::SPOOL_BYTES_MIN;
 
     fn backlog_in(dir: &Path) -> Backlog {
-        Backlog::new(Some(Spool::open(dir, SPOOL_BYTES_MIN, "p").expect("opened")))
+        Backlog::new(Some(Spool::open(dir, SPOOL_BYTES_MIN).expect("opened")))
     }
 
     fn take_all(backlog: &mut Backlog) -> Vec<(u64, bool)> {

@@ -55,10 +55,20 @@ use crate::supervisor::Supervisor;
 /// all child processes.
 ///
 /// # Errors
-/// When the settings are wrong, the collectors cannot be forked, or another producer uses the same spool directory.
+/// When the settings are wrong, the collectors cannot be forked, or the spool directory is in use or has the format of
+/// another version.
 pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     file_mode::set_private_umask();
     let settings = args.resolve()?;
+    // This precedes the start of the collectors, because one of them writes to the directory.
+    if let Some(path) = spool::find_other_format(&settings.spool_dir) {
+        anyhow::bail!(
+            "{} was written by another version of AKLight: run that version, move the file away, or choose another \
+             directory with --spool-dir",
+            path.display()
+        );
+    }
+
     file_mode::restrict(&settings.spool_dir, spool::is_spool_file);
     let system_root = FsRoot::system();
     let mut groups = ProcessCgroups::find(&system_root);

@@ -12,8 +12,6 @@
 //! Records that a process leaves in the spool keep their producer id. The next process sends them first. It uses the
 //! old producer id for them, because a broker may have stored some of them already. Because the id is kept, the
 //! records of a cloned spool are also stored only once.
-//!
-//! A spool of release 0.1 contains no producer ids. Its records were numbered under the producer's name.
 
 use std::sync::Arc;
 

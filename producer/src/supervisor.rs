@@ -366,7 +366,7 @@ fn block_signals() -> Result<SignalFd, Errno> {
 /// producer runs without a spool. If brokers are unreachable for long, it then loses the samples that do not fit into
 /// memory.
 fn create_outbox(settings: &ProducerSettings, clock: &SharedClock) -> Result<Outbox, SpoolError> {
-    let spool = match Spool::open(&settings.spool_dir, settings.spool_bytes, &settings.id) {
+    let spool = match Spool::open(&settings.spool_dir, settings.spool_bytes) {
         Ok(spool) => Some(spool),
         Err(error @ SpoolError::Locked(_)) => return Err(error),
         Err(SpoolError::Unusable { dir, source }) => {

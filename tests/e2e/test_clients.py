@@ -123,9 +123,9 @@ def test_one_dead_letter_is_recovered(broker):
         return command(broker, "queue", *arguments, f"--http=127.0.0.1:{broker.http_port}", **options)
 
     def ready(name):
-        return broker.http(f"/messages/queues/{name}").json()["counts"]["waiting"]
+        return broker.http(f"/messages/queues/{name}").json()["counts"]["ready"]
 
-    broker.http("/messages/queues", json={"name": "mail", "attempts": 1})
+    broker.http("/messages/queues", json={"name": "mail", "max_attempts": 1})
     with broker.connect() as connection:
         for text in ("one", "two"):
             connection.request(f"PRODUCE|$queue/mail||{text}")

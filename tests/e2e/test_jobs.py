@@ -624,7 +624,7 @@ def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
 
     def has_failed_over(server, runs):
         status = jobs.status("count")
-        result_ages.append(time.time() - status["answer_ts"] / 1000)
+        result_ages.append(time.time() - status["result_ts"] / 1000)
         return status["runs"] > runs + 1 and jobs.last("jobs/server")["server"] != server
 
     with ThreadPoolExecutor(1) as pool:

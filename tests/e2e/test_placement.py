@@ -385,5 +385,5 @@ def test_a_cluster_grows_and_shrinks_under_load_and_faults(processes, aklight):
             assert len(records(broker, "logs/old")) == 300 and query(broker) == samples
             count = results(api(broker.url, "query", key=cluster.key, query="sum(count_over_time(live[2d]))"))
             assert int(count[0]["value"][1]) == load.acknowledged["samples"]
-        assert cluster[5].http("/messages/queues/work").json()["counts"]["waiting"] == load.acknowledged["$queue/work"]
+        assert cluster[5].http("/messages/queues/work").json()["counts"]["ready"] == load.acknowledged["$queue/work"]
         print(json.dumps(load.acknowledged), run(aklight, "debug", "verify", *(it.data_dir for it in cluster)))

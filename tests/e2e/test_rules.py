@@ -176,7 +176,7 @@ def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_mut
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):
     broker = installation.broker
     installation.start_consumer()
-    broker.http("/messages/queues", json={"name": "jobs", "attempts": 1})
+    broker.http("/messages/queues", json={"name": "jobs", "max_attempts": 1})
     with broker.connect() as connection:
         for number in range(41):
             assert connection.request(f"PRODUCE|$queue/jobs||{number}").startswith("ACK")

@@ -26,7 +26,7 @@ const forbiddenCache = new Map();
 let loggedOutListener = (_reason) => {};
 
 /** Whether the broker is known to require authentication. */
-export const isAuthRequired = () => (currentUser?.allows_anonymous ?? currentUser?.open) === false;
+export const isAuthRequired = () => currentUser?.allows_anonymous === false;
 
 /** Sets the function that is called with the reason if the broker responds that this browser is not logged in. */
 export function onLoggedOut(listener) { loggedOutListener = listener; }
@@ -34,7 +34,6 @@ export function onLoggedOut(listener) { loggedOutListener = listener; }
 /** Loads the current user. The page is reloaded if the user has changed, because its data was for other permissions. */
 export async function loadCurrentUser() {
   const user = await get('auth/me');
-  user.permissions ??= user.rights;
   const identity = ({ name, session, permissions }) => JSON.stringify([name, session, permissions]);
   if (currentUser && identity(currentUser) !== identity(user)) location.reload();
   currentUser = user;

@@ -55,8 +55,8 @@ export async function loadAlertHistory({ match, from, to, before = undefined }) 
   for (const { topic, time, payload: alert } of records.map(parseRecord).filter(Boolean).reverse()) {
     const key = `${topic} ${alert.since}`;
     const known = periods.get(key);
-    // An alert that was only pending also returns to `ok`. Records of earlier releases have only the old key.
-    const hasFired = known || (alert.firing_notified ?? alert["told"]);
+    // An alert that was only pending also returns to `ok`.
+    const hasFired = known || alert.firing_notified;
     if (alert.state === 'firing') periods.set(key, { since: time, ...alert, key });
     else if (alert.state === 'ok' && hasFired) periods.set(key, { since: time, ...(known ?? alert), key, state: 'ok', until: alert.ts ?? time });
   }

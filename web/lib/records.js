@@ -27,7 +27,7 @@ function isValidField(name, value) {
   if (STRING_LIST_FIELDS.has(name)) return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((item) => typeof item === 'string');
   if (name === 'mutes') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((mute) => hasValidFields(mute, 'rule', 'match', 'by', 'until', 'reason'));
   if (name === 'top') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every(Array.isArray);
-  if (name === 'rule_warnings') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((warning) => hasValidFields(warning, 'text', 'error'));
+  if (name === 'rule_warnings') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((warning) => hasValidFields(warning, 'text', 'is_error'));
   // Fields with a dot in their names are labels. The limit of a rule may be a word.
   if (STRING_FIELDS.has(name) || name.includes('.') || (name === 'limit' && !isNumber(value))) return typeof value === 'string';
   return isNumber(value) || typeof value === 'boolean';

@@ -142,9 +142,9 @@ function auditView() {
   const [range, { before }] = [selectedRange(1440), currentParameters()];
   const log = pollRange('audit', before, range, ({ from, to }) => get('api/records', { match: '$SYS/audit', from, to: range.last ? undefined : to, before, limit: MAX_AUDIT_RECORDS }));
   return card(['Audit log', timeRangePicker(range)], whenLoaded(log, ({ records, next }) => [table({
-    name: 'audit', rows: filterBySearch(records.map(({ payload }) => payload), ({ who, from, action, reason, allowed }) => `${who} ${from} ${action} ${reason ?? ''} ${allowed ? 'allowed' : 'refused'}`), empty: 'No matching entries in this time.',
+    name: 'audit', rows: filterBySearch(records.map(({ payload }) => payload), ({ account, from, action, reason, allowed }) => `${account} ${from} ${action} ${reason ?? ''} ${allowed ? 'allowed' : 'refused'}`), empty: 'No matching entries in this time.',
     columns: [
-      ['Time', ({ ts }) => formatTime(ts), 'num'], ['Account', ({ who, from }) => [who ?? 'not logged in', small(from)], 'num'], ['Action', ({ action }) => action, 'text'],
+      ['Time', ({ ts }) => formatTime(ts), 'num'], ['Account', ({ account, from }) => [account ?? 'not logged in', small(from)], 'num'], ['Action', ({ action }) => action, 'text'],
       ['Result', ({ allowed, reason, omitted }) => [badge(allowed ? 'ok' : 'warning', allowed ? 'allowed' : 'refused'), small(reason), omitted > 0 && small(`${omitted} earlier entries were omitted`)], 'text'],
     ],
   }), buttons(before && link(linkWith({ before: '' }), 'Newest'), next && link(linkWith({ before: next }), 'Older'))]));

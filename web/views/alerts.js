@@ -29,14 +29,14 @@ function pagedAlerts(name, all, empty) {
   return alerts.length ? [alertList(alerts.slice(0, limit)), showMore(name, limit, alerts.length - limit, PAGE_ALERTS)] : muted(all.length ? 'No matching alerts.' : empty);
 }
 
-function consumerStatus({ id, isActive, state, time, containers = 0, machines: hosts = 0, rules = 0, channels = [], rule_warnings: warnings = [] }) {
+function consumerStatus({ id, isActive, state, time, containers = 0, hosts = 0, rules = 0, channels = [], rule_warnings: warnings = [] }) {
   if (!isActive) {
     const remove = may('write', `consumers/${id}`) && confirmButton('Remove', `Remove the consumer ${id}, and hide its alerts? It is shown again if it starts again.`, () => send('POST', 'api/forget', { consumer: id }));
     return el('li', { key: id }, badge('critical', `Alerting inactive: ${id} ${state === 'ended' ? 'stopped at' : 'last reported at'} ${formatTime(time)}`), remove);
   }
   return [
     el('li', { key: id }, badge('ok', `Alerting active: ${id}, ${pluralize(containers, 'container')} on ${pluralize(hosts, 'host')}, ${pluralize(rules, 'rule')}; channels: ${channels.join(', ')}`)),
-    warnings.map(({ text, error }) => el('li', {}, badge(error ? 'critical' : 'warning', `${id}: ${text}`))),
+    warnings.map(({ text, is_error: isError }) => el('li', {}, badge(isError ? 'critical' : 'warning', `${id}: ${text}`))),
   ];
 }
 

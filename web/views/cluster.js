@@ -17,7 +17,7 @@ const MAX_LED_GROUPS = 6;
 const MAX_HEALTHY_LAG = 100;
 const BROKER_LEVELS = { alive: 'ok', dead: 'critical', expected: 'info' };
 const EVENT_LEVELS = { ERROR: 'critical', WARN: 'warning', INFO: 'ok' };
-const FINDING_LEVELS = new Map([['bad', ['critical', 'problem']], ['note', ['info', 'note']], ['ok', ['ok', 'ok']]]);
+const FINDING_LEVELS = new Map([['problem', 'critical'], ['note', 'info'], ['ok', 'ok']]);
 
 /** Loads the cluster, and adds `rates` to each partition: points of its records per second, continued from `previous`. */
 async function loadCluster(previous) {
@@ -35,8 +35,8 @@ function findingsCard() {
   const diagnostics = poll('diagnostics', null, () => get('api/diagnostics'), DIAGNOSTICS_INTERVAL_MS);
   const rank = ({ level }) => [...FINDING_LEVELS.keys()].indexOf(level);
   return card(['Diagnostics', muted('The findings of “aklight doctor”')], whenLoaded(diagnostics, ({ findings }) => table({
-    name: 'findings', rows: findings.sort((a, b) => rank(a) - rank(b)), level: ({ level }) => FINDING_LEVELS.get(level)[0],
-    columns: [['Check', ({ about }) => about], ['Result', ({ level }) => badge(FINDING_LEVELS.get(level)[0], FINDING_LEVELS.get(level)[1]), 'num'], ['Finding', ({ text }) => text, 'text']],
+    name: 'findings', rows: findings.sort((a, b) => rank(a) - rank(b)), level: ({ level }) => FINDING_LEVELS.get(level),
+    columns: [['Check', ({ subject }) => subject], ['Result', ({ level }) => badge(FINDING_LEVELS.get(level), level), 'num'], ['Finding', ({ text }) => text, 'text']],
   })));
 }
 
@@ -59,7 +59,7 @@ function brokerTable({ brokers, groups, reported_by: reportedBy }) {
 function partitionTable({ brokers, groups, time }) {
   // The last known lag of a dead broker says nothing about its replica.
   const isDead = ({ broker }) => brokers.some(({ id, state }) => id === broker && state === 'dead');
-  const levelOf = (replica) => (isDead(replica) ? 'critical' : (replica.lag ?? replica.behind) > MAX_HEALTHY_LAG ? 'warning' : 'ok');
+  const levelOf = (replica) => (isDead(replica) ? 'critical' : replica.lag > MAX_HEALTHY_LAG ? 'warning' : 'ok');
   const placement = (group) => [
     group.under_replicated && badge('critical', 'under-replicated'), group.target_replicas && badge('warning', `moving to ${group.target_replicas.join(', ')}: ${group.reassignment_percent}%`),
   ].filter(Boolean);
@@ -72,7 +72,7 @@ function partitionTable({ brokers, groups, time }) {
       ['Partition', ({ group }) => group], ['Stream', ({ stream }) => stream ?? NO_VALUE], ['Leader', ({ leader }) => (leader === null ? badge('critical', 'no leader') : `broker ${leader}`)],
       ['Records/s', ifPartition(({ rates }) => el('div', { class: 'pair' }, sparkline('cpu', rates, time, 10), formatCount(rates.at(-1)?.[1]))), 'num'],
       ['Offsets', ifPartition(({ start, end }) => `${formatCount(start)} to ${formatCount(end)}`), 'num'],
-      ['Replica lag', ({ replicas, ...group }) => el('span', { class: 'badges' }, placement(group), replicas.map((replica) => badge(levelOf(replica), `${replica.broker}: ${isDead(replica) ? 'dead' : formatCount(replica.lag ?? replica.behind)}`))), 'text'],
+      ['Replica lag', ({ replicas, ...group }) => el('span', { class: 'badges' }, placement(group), replicas.map((replica) => badge(levelOf(replica), `${replica.broker}: ${isDead(replica) ? 'dead' : formatCount(replica.lag)}`))), 'text'],
     ],
   });
 }

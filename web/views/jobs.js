@@ -67,7 +67,7 @@ function jobTable(jobs, hasNoServer) {
       ['State', ({ state }) => (state === 'running' && hasNoServer ? [badge('warning', state), small('no server running')] : badge(STATE_LEVELS.get(state), state))],
       ['Progress', progressOf, 'usage'], ['Runs', ({ runs }) => countCell(runs), 'num'], ['Rows', ({ rows }) => countCell(rows), 'num'], ['Retries', ({ retries }) => countCell(retries), 'num'],
       ['Dead letters', ({ dead }) => (isNumber(dead) && dead > 0 ? badge('warning', formatCount(dead)) : countCell(dead)), 'num'],
-      ['Last result', ({ answer_ts: time }) => (isNumber(time) ? `${formatDuration(now() - time)} ago` : NO_VALUE), 'num'], ['', jobButtons],
+      ['Last result', ({ result_ts: time }) => (isNumber(time) ? `${formatDuration(now() - time)} ago` : NO_VALUE), 'num'], ['', jobButtons],
     ],
   });
 }

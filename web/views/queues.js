@@ -21,21 +21,21 @@ const WORKER_TIMEOUT_MS = 20000;
 const BREAKERS = new Map([['closed', ['ok', '']], ['half-open', ['warning', 'probing with one message at a time']], ['open', ['critical', 'paused after repeated failures']]]);
 /** @type {[string, Function][]} */
 const COUNTS = [
-  ['Ready', ({ waiting }) => waiting], ['In flight', (counts) => counts.in_flight + counts.moving], ['Delayed', ({ delayed }) => delayed],
+  ['Ready', ({ ready }) => ready], ['In flight', (counts) => counts.in_flight + counts.moving], ['Delayed', ({ delayed }) => delayed],
   ['Done', (counts) => counts.done - counts.dead_lettered], ['Dead-lettered', (counts) => counts.dead_lettered], ['Sent', ({ sent }) => sent],
 ];
 const SETTING_FIELDS = [
-  field('hold_ms', 'Visibility timeout', { quantity: DURATION, required: true }), field('delay_ms', 'Delay', { quantity: DURATION, required: true }),
-  field('ttl_ms', 'Time to live', { quantity: DURATION, help: 'Empty for no limit' }), field('attempts', 'Attempts', { quantity: COUNT, help: 'Before a message becomes a dead letter; empty for no limit' }),
-  field('dead', 'Dead-letter queue', { help: 'By default the name with .dead' }),
+  field('visibility_timeout_ms', 'Visibility timeout', { quantity: DURATION, required: true }), field('delay_ms', 'Delay', { quantity: DURATION, required: true }),
+  field('ttl_ms', 'Time to live', { quantity: DURATION, help: 'Empty for no limit' }), field('max_attempts', 'Attempts', { quantity: COUNT, help: 'Before a message becomes a dead letter; empty for no limit' }),
+  field('dead_letter_queue', 'Dead-letter queue', { help: 'By default the name with .dead' }),
 ];
 
 const queueLink = (name) => linkTo(['queues', name]);
 const sizeOf = ({ counts }) => counts.sent - counts.done;
-const deadLetterQueueOf = ({ name, settings }) => settings.attempts !== null && (settings.dead ?? (!name.endsWith('.dead') && `${name}.dead`));
+const deadLetterQueueOf = ({ name, settings }) => settings.max_attempts !== null && (settings.dead_letter_queue ?? (!name.endsWith('.dead') && `${name}.dead`));
 const isDeadLetterQueue = (name, queues) => name.endsWith('.dead') || queues.some((queue) => deadLetterQueueOf(queue) === name);
 const pollQueues = () => poll('queues', null, async () => (await get('messages/queues')).queues);
-const toSettings = (values) => ({ ...values, dead: values.dead || null });
+const toSettings = (values) => ({ ...values, dead_letter_queue: values.dead_letter_queue || null });
 
 function workersCard(queue = '+') {
   const reports = poll('workers', null, async () => {
@@ -95,11 +95,11 @@ function queueView(name) {
     const queue = queues.find((item) => item.name === name);
     if (!queue) return emptyState('There is no such queue', muted('It may have been deleted, or you may not see it.'));
     const [deadLetters, isDead] = [queues.find((item) => item.name === deadLetterQueueOf(queue)), isDeadLetterQueue(name, queues)];
-    const expr = `max by (state) (label_replace(aklight_queue_messages{queue=${JSON.stringify(name)}, state!="moving"}, "state", "ready", "state", "waiting"))`;
+    const expr = `max by (state) (aklight_queue_messages{queue=${JSON.stringify(name)}, state!="moving"})`;
     return [
       deadLetters && sizeOf(deadLetters) > 0 && el('p', { class: 'notice', 'data-level': 'warning' }, link(queueLink(deadLetters.name), `${pluralize(sizeOf(deadLetters), 'dead letter')} in ${deadLetters.name}`)),
       card(['Queue', queueButtons(queue, path)], properties([...COUNTS.filter(([title]) => !isDead || title !== 'Dead-lettered').map(([title, of]) => [title, formatCount(of(queue.counts))]),
-        ['Size', formatBytes(queue.bytes)], ['Visibility timeout', formatDuration(queue.settings.hold_ms)], ['Attempts', deadLetterQueueOf(queue) ? queue.settings.attempts : 'unlimited']])),
+        ['Size', formatBytes(queue.bytes)], ['Visibility timeout', formatDuration(queue.settings.visibility_timeout_ms)], ['Attempts', deadLetterQueueOf(queue) ? queue.settings.max_attempts : 'unlimited']])),
       messagesCard(queue, path, isDead), queryChart('Depth', pollQuery('depth', expr, range), { minScale: 4 }), !isDead && workersCard(name),
     ];
   })];
@@ -107,7 +107,7 @@ function queueView(name) {
 
 function newQueueButton() {
   const submit = async (values) => { await send('POST', 'messages/queues', toSettings(values)); location.hash = queueLink(values.name); };
-  return formButton('New queue', () => ({ fields: [field('name', 'Name', { required: true }), ...SETTING_FIELDS], values: { hold_ms: 30000, delay_ms: 0, attempts: 5 }, button: 'Create', submit }), { class: 'primary' });
+  return formButton('New queue', () => ({ fields: [field('name', 'Name', { required: true }), ...SETTING_FIELDS], values: { visibility_timeout_ms: 30000, delay_ms: 0, max_attempts: 5 }, button: 'Create', submit }), { class: 'primary' });
 }
 
 export function queuesView(name) {

@@ -177,7 +177,9 @@ impl TestBroker {
     fn wait_for_audit(&self, account: &str, action: &str, allowed: bool) {
         wait_until(action, || {
             self.audit().iter().any(|entry| {
-                entry["who"] == account && entry["action"] == action && entry["allowed"] == allowed
+                entry["account"] == account
+                    && entry["action"] == action
+                    && entry["allowed"] == allowed
             })
         });
     }
@@ -591,7 +593,8 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     forget(&ada).expect_status(200);
     fixture.wait_for_audit("ada", "forget consumers/c1", true);
     assert!(!fixture.audit().iter().any(|entry| {
-        entry["who"] == "id" && entry["action"].as_str().is_some_and(|it| it.starts_with("forget"))
+        entry["account"] == "id"
+            && entry["action"].as_str().is_some_and(|it| it.starts_with("forget"))
     }));
 }
 
@@ -601,7 +604,11 @@ fn an_account_cannot_grant_permissions_that_it_lacks() {
     let shop = bearer(&fixture.create_key("shop", &["admin shop/#", "read shop/#"]));
     fixture.create_user("ada", &["admin"]);
     let key = |permissions| {
-        fixture.request_json("POST /auth/keys", &shop, json!({"id": "k", "rights": [permissions]}))
+        fixture.request_json(
+            "POST /auth/keys",
+            &shop,
+            json!({"id": "k", "permissions": [permissions]}),
+        )
     };
     key("read #").expect_status(403);
     key("write shop/a").expect_status(403);
@@ -628,7 +635,7 @@ fn an_account_cannot_grant_permissions_that_it_lacks() {
 fn account_limits_are_enforced() {
     let fixture = TestBroker::with_auth();
     let limited = |id: &str, limits: Value| {
-        let key = json!({"id": id, "rights": ["admin"], "limits": limits});
+        let key = json!({"id": id, "permissions": ["admin"], "limits": limits});
         bearer(&fixture.request_json("POST /auth/keys", &fixture.root(), key).field("key"))
     };
     for (id, limit) in [("slow", "requests_per_second"), ("thin", "bytes_per_second")] {
@@ -782,11 +789,12 @@ fn anyone_can_register_and_log_in_when_auth_is_off() {
     let login = fixture.request_json("POST /auth/login", "", ada).expect_status(200);
     assert_eq!(login.header("set-cookie"), None);
     let users = fixture.request("GET /auth/users", &bearer(&login.field("access_token"))).json();
-    assert_eq!((&users[0]["username"], &users[0]["rights"]), (&json!("ada"), &json!(["viewer"])));
-    assert_eq!(users[0]["permissions"], users[0]["rights"]);
+    assert_eq!(
+        (&users[0]["username"], &users[0]["permissions"]),
+        (&json!("ada"), &json!(["viewer"]))
+    );
     let me = fixture.request("GET /auth/me", "Authorization: anything\r\n").json();
-    assert_eq!(me["allows_anonymous"], true);
-    assert_eq!([&me["open"], &me["unlimited"], &me["insecure"]], [true, true, false]);
+    assert_eq!([&me["allows_anonymous"], &me["unlimited"], &me["insecure"]], [true, true, false]);
     fixture.raw("POST /oauth/token", "", "grant_type=client_credentials").expect_status(200);
     let insecure = TestBroker::start(&["--insecure"]);
     assert!(insecure.request("GET /readyz", "").text.contains("--insecure"));
@@ -798,7 +806,7 @@ fn a_cookie_without_the_session_header_is_rejected() {
     let (ada, bob) =
         (fixture.create_user("ada", &["admin"]), fixture.create_user("bob", &["viewer"]));
     let cookie = ada.bare_cookie();
-    let key = json!({"id": "x", "rights": ["admin"]});
+    let key = json!({"id": "x", "permissions": ["admin"]});
     fixture.request_json("POST /auth/keys", &cookie, key).expect_status(401);
     for request in ["GET /auth/keys/producer", "GET /api/last?match=%23", "POST /auth/logout"] {
         fixture.request(request, &cookie).expect_status(401);

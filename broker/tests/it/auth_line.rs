@@ -124,14 +124,15 @@ impl AuthFixture {
     }
 
     fn log_in_with(&self, broker: &BrokerProcess, id: &str, permissions: &[&str]) -> LineClient {
-        let key = self.add_key(broker, &json!({ "id": id, "rights": permissions }));
+        let key = self.add_key(broker, &json!({ "id": id, "permissions": permissions }));
         logged_in(broker.address, &key)
     }
 
     fn wait_for_audit(&self, broker: &BrokerProcess, account: &str, action: &str) {
         let mut root = self.root(broker.address);
-        let entry =
-            format!(r#""who":"{account}","from":"127.0.0.1","action":"{action}","allowed":true"#);
+        let entry = format!(
+            r#""account":"{account}","from":"127.0.0.1","action":"{action}","allowed":true"#
+        );
         wait_until(&entry, || {
             root.listing("FETCH|$SYS/audit|0").iter().any(|it| it.contains(&entry))
         });
@@ -148,7 +149,7 @@ impl AuthFixture {
             let refused: Vec<_> = entries
                 .filter(|entry| entry["allowed"] == false && entry["from"] == "127.0.0.1")
                 .map(|entry| {
-                    (entry["who"].clone(), entry["action"].as_str().expect("text").to_owned())
+                    (entry["account"].clone(), entry["action"].as_str().expect("text").to_owned())
                 })
                 .collect();
             (refused.len() >= count).then_some(refused)
@@ -191,7 +192,7 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
     ];
     let invalid = invalid_tokens(&fixture.secrets).map(|(_, token)| token);
     let invalid = [&invalid[..], &others].concat();
-    let without_permissions = fixture.add_key(&broker, &json!({ "id": "none", "rights": [] }));
+    let without_permissions = fixture.add_key(&broker, &json!({ "id": "none", "permissions": [] }));
     let valid = token_of(&fixture.secrets, 0);
     assert_eq!(logged_in(broker.address, &valid).request("PING|1"), "PONG|1");
 
@@ -242,7 +243,7 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     let (fixture, broker) = start_with_auth();
     let permissions =
         ["read shop/#", "read +/cpu", "write shop/+", "producer till-*", "consumer c1"];
-    let key = fixture.add_key(&broker, &json!({ "id": "shop", "rights": permissions }));
+    let key = fixture.add_key(&broker, &json!({ "id": "shop", "permissions": permissions }));
     let mut live = logged_in(broker.address, &key);
     assert_eq!(live.request("SUBSCRIBE|#"), "OK");
     let mut root = fixture.root(broker.address);
@@ -278,7 +279,7 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     let is_registered =
         |n: &u32| many.request(&format!("REGISTER_CONSUMER|shop:{n}|1")).starts_with("OK");
     assert_eq!((0..20).chain([0]).filter(is_registered).count(), 16 + 1);
-    fixture.request(&broker, "PATCH /auth/keys/shop", &json!({ "rights": ["write shop/+"] }));
+    fixture.request(&broker, "PATCH /auth/keys/shop", &json!({ "permissions": ["write shop/+"] }));
     client.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
     client.refused("ACK|shop/a|0|0", "forbidden");
 }
@@ -316,7 +317,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
     for id in cluster.ids() {
         cluster.process(id).wait_for_log("serves clients");
     }
-    let new = json!({ "id": "shop", "rights": ["read #", "write #"] }).to_string();
+    let new = json!({ "id": "shop", "permissions": ["read #", "write #"] }).to_string();
     // The first account can be created only after every broker has reported which data format it can read.
     let created = wait_until("a key is created", || {
         Some(fixture.http(cluster.http_address(1), "POST /auth/keys", &new))
@@ -329,7 +330,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
     assert!(live.line().is_some_and(|line| line.ends_with("|before")));
     waiting.send("FETCH|+/later|0|*|10|20000");
 
-    let narrowed = json!({ "rights": ["read shop/#", "write shop/#"] }).to_string();
+    let narrowed = json!({ "permissions": ["read shop/#", "write shop/#"] }).to_string();
     success_json(fixture.http(cluster.http_address(1), "PATCH /auth/keys/shop", &narrowed));
     wait_until("broker 3 has the change", || {
         writer.request("TOPICS|bank").starts_with("ERR|forbidden") || writer.line().is_none()
@@ -353,8 +354,8 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
 #[test]
 fn accounts_and_their_deletion_survive_a_kill() {
     let (fixture, broker) = start_with_auth();
-    let key = fixture.add_key(&broker, &json!({ "id": "shop", "rights": ["viewer"] }));
-    let deleted = fixture.add_key(&broker, &json!({ "id": "deleted", "rights": ["viewer"] }));
+    let key = fixture.add_key(&broker, &json!({ "id": "shop", "permissions": ["viewer"] }));
+    let deleted = fixture.add_key(&broker, &json!({ "id": "deleted", "permissions": ["viewer"] }));
     fixture.request(&broker, "DELETE /auth/keys/deleted", &json!({}));
     broker.kill();
     let broker = fixture.start();
@@ -366,7 +367,8 @@ fn accounts_and_their_deletion_survive_a_kill() {
 fn an_account_over_its_limits_waits_or_gets_a_retryable_error() {
     let (fixture, broker) = start_with_auth();
     let limits = json!({ "connections": 1, "bytes_per_second": 10 });
-    let key = fixture.add_key(&broker, &json!({ "id": "slow", "rights": [], "limits": limits }));
+    let key =
+        fixture.add_key(&broker, &json!({ "id": "slow", "permissions": [], "limits": limits }));
     let mut slow = logged_in(broker.address, &key);
     broker.connect().refused(&format!("AUTH|{key}"), "busy");
     // At ten bytes a second, this line would take a quarter of an hour.

@@ -608,7 +608,7 @@ fn records_that_do_not_fit_into_a_response_are_not_buffered() {
     let reply = json(broker.http, "/api/last?match=t/%23");
     let topics = reply["records"].as_array().expect("a list").iter().map(|it| &it["topic"]);
     assert_eq!(json!(topics.collect::<Vec<_>>()), json!(["t/55", "t/56", "t/57", "t/58", "t/59"]));
-    assert_eq!([&reply["omitted"], &reply["left_out"]], [55, 55]);
+    assert_eq!(reply["omitted"], 55);
     let reply = json(broker.http, "/api/records?match=t/%23");
     assert_eq!((&reply["records"][0]["topic"], &reply["omitted"]), (&json!("t/59"), &json!(55)));
     let after = broker.peak_kib();
@@ -650,8 +650,8 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
     assert!(!scrape().contains("aklight_job"));
     let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",
                       "format": "csv", "ends": [], "dir": "/" });
-    let status = json!({ "ts": 0, "job": job, "order": 0, "is_retrying": false, "state": "running", "runs": 7,
-                         "rows": 1200, "answer_ts": 1500, "output": [], "dead": 2, "retries": 3,
+    let status = json!({ "ts": 0, "job": job, "command_offset": 0, "is_retrying": false, "state": "running", "runs": 7,
+                         "rows": 1200, "result_ts": 1500, "output": [], "dead": 2, "retries": 3,
                          "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }] });
     let worker =
         json!({ "name": "w1", "slots": 4, "busy": 1, "done": 90, "failed": 5, "score": 87 });
@@ -670,7 +670,6 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
         r#"aklight_job_finished_tasks{job_name="words"} 5"#,
         r#"aklight_job_dead_letters{job_name="words"} 2"#,
         r#"aklight_job_result_timestamp_seconds{job_name="words"} 1.5"#,
-        r#"aklight_job_answer_timestamp_seconds{job_name="words"} 1.5"#,
         r#"aklight_jobs_worker_score_ratio{worker="w1"} 0.87"#,
         "aklight_jobs_server_present{} 1",
     ] {

@@ -158,7 +158,7 @@ fn a_member_that_names_only_itself_is_not_treated_as_a_single_broker() {
     wait_for_voters(&cluster, 1, &[1, 2, 3]);
     wait_until("the other members are recorded", || {
         let identity = read_identity(&cluster.data_dir(1));
-        identity["others"].as_array().is_some_and(|others| others.len() == 2)
+        identity["peers"].as_array().is_some_and(|others| others.len() == 2)
     });
     cluster.stop(1);
     std::fs::remove_dir_all(cluster.data_dir(1).join("metadata.log")).expect("removed");

@@ -24,8 +24,8 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let id = cluster_id(&cluster);
     let handshake =
-        json!({ "incarnation": "x", "founders": [], "join": true, "level": u32::MAX }).to_string();
-    let bootstrap = json!({ "cluster": "mine", "founders": [] }).to_string();
+        json!({ "incarnation": "x", "initial_members": [], "join": true, "format_version": u32::MAX }).to_string();
+    let bootstrap = json!({ "cluster": "mine", "initial_members": [] }).to_string();
     let anonymous = TestPeerClient::new(String::new());
     for target in peers(&cluster) {
         for from in [UNKNOWN_BROKER, 2, target.id.0] {

@@ -599,7 +599,7 @@ fn fetch_passes_the_offsets_that_compaction_has_removed() {
 fn a_stream_that_a_client_may_not_read_does_not_affect_it() {
     let (dir, broker) = start_broker(&["--require-auth"]);
     let root = root_key(dir.path());
-    let key = create_key(broker.http, &root, r#"{"id": "k", "rights": ["read shown"]}"#);
+    let key = create_key(broker.http, &root, r#"{"id": "k", "permissions": ["read shown"]}"#);
     let [mut admin, mut limited] = [&root, &key].map(|key| {
         let mut client = broker.connect();
         assert_eq!(client.request(&format!("AUTH|{key}")), "OK");

@@ -172,7 +172,7 @@ fn consecutive_dones_share_a_write_and_get_replies_in_order() {
         .chain(&["BYE"])
         .for_each(|line| client.expect(line));
     let mut client = broker.connect();
-    assert!(queue_events(&mut client, "jobs", "done").len() < 100);
+    assert!(queue_events(&mut client, "jobs", "ack").len() < 100);
     let ids: Vec<_> = receive_all(&mut client, "jobs").iter().map(|task| task.receipt.id).collect();
     assert_eq!(ids, [4, 8, 9]);
 }
@@ -293,7 +293,7 @@ fn a_delivery_to_a_waiting_worker_shares_the_batch_of_its_message() {
         let id = send(&mut client, "jobs", "x");
         worker.expect(&format!("TASK|jobs|{id}.1|1||x"));
         worker.expect("END|1");
-        !queue_events(&mut client, "jobs", "take_new").is_empty()
+        !queue_events(&mut client, "jobs", "assign_new").is_empty()
     });
 }
 

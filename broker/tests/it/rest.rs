@@ -44,7 +44,7 @@ impl RestClient {
 
     /// Creates a key, and returns a client that uses it.
     pub(crate) fn with_permissions(&self, id: &str, permissions: &[&str]) -> Self {
-        let key = json!({"id": id, "rights": permissions});
+        let key = json!({"id": id, "permissions": permissions});
         let key =
             self.with_header("Content-Type: application/json").request("POST /auth/keys", key, 201);
         let headers = format!("Authorization: Bearer {}\r\n", text(&key["key"]));
@@ -140,7 +140,7 @@ pub(crate) fn text(value: &Value) -> &str {
 #[test]
 fn the_curl_examples_of_the_documentation_work() {
     let (dir, broker, root) = start(&["--require-auth"]);
-    let ada = json!({"username": "ada", "password": "correct horse", "rights": ["admin"]});
+    let ada = json!({"username": "ada", "password": "correct horse", "permissions": ["admin"]});
     root.with_header("Content-Type: application/json").request("POST /auth/register", ada, 201);
     let (_, lines) =
         include_str!("../../../docs/reference/http.md").split_once("```sh\n").expect("lines");
@@ -155,24 +155,24 @@ fn the_curl_examples_of_the_documentation_work() {
     wait_until("the event arrives", || file_contains(&output, br#""data":"order 17"}"#));
     let output = std::fs::read_to_string(output).expect("text");
     assert!(!output.contains("\"error\""), "{output}");
-    assert!(output.contains(r#""in_flight":0,"in_hand":0,"moving":0,"done":1"#), "{output}");
+    assert!(output.contains(r#""in_flight":0,"moving":0,"done":1"#), "{output}");
 }
 
 #[test]
 fn a_queue_is_created_changed_and_deleted() {
     let (_dir, _broker, client) = start(&[]);
-    let new = json!({"name": "jobs", "hold_ms": 1000, "ttl_ms": 60_000, "attempts": null});
+    let new = json!({"name": "jobs", "visibility_timeout_ms": 1000, "ttl_ms": 60_000, "max_attempts": null});
     let queue = client.request("POST /messages/queues", new.clone(), 201);
     client.request("POST /messages/queues", new, 409);
     assert_eq!(client.get("/messages/queues"), json!({"queues": [queue]}));
-    let change = json!({"ttl_ms": null, "attempts": 2, "dead": "failed"});
+    let change = json!({"ttl_ms": null, "max_attempts": 2, "dead_letter_queue": "failed"});
     assert_eq!(
         client.request("PATCH /messages/queues/jobs", change, 200)["settings"],
-        json!({"hold_ms": 1000, "delay_ms": 0, "ttl_ms": null, "attempts": 2, "dead": "failed", "labels": {}})
+        json!({"visibility_timeout_ms": 1000, "delay_ms": 0, "ttl_ms": null, "max_attempts": 2, "dead_letter_queue": "failed", "labels": {}})
     );
     client.post(JOBS, json!([{"data": "a"}, {"data": "b", "delay": "1h"}]));
     let counts = || client.get("/messages/queues/jobs")["counts"].clone();
-    assert_eq!([&counts()["waiting"], &counts()["delayed"]], [1, 1]);
+    assert_eq!([&counts()["ready"], &counts()["delayed"]], [1, 1]);
     client.post("/messages/queues/jobs/purge", Value::Null);
     assert_eq!(counts()["done"], 2);
     client.request("DELETE /messages/queues/jobs", Value::Null, 200);
@@ -184,7 +184,7 @@ fn a_queue_is_created_changed_and_deleted() {
 #[test]
 fn a_message_is_nacked_dead_lettered_redriven_and_acked() {
     let (_dir, _broker, client) = start(&[]);
-    client.request("POST /messages/queues", json!({"name": "jobs", "attempts": 2}), 201);
+    client.request("POST /messages/queues", json!({"name": "jobs", "max_attempts": 2}), 201);
     let sent = json!({"data": {"n": 1}, "group": "g", "dedup": "d", "attributes": {"a": "b"}});
     let ids = client.post(JOBS, json!([sent, sent]))["ids"].clone();
     assert_eq!(ids[0], ids[1], "the second is a duplicate");
@@ -484,7 +484,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
         (format!("POST {TOPIC}/$queue/jobs"), r#"{"data":""}"#),
         (format!("POST {TOPIC}/a/+"), r#"{"data":""}"#),
         ("POST /messages/queues".to_owned(), "{}"),
-        ("POST /messages/queues".to_owned(), r#"{"name":"a","attempts":0}"#),
+        ("POST /messages/queues".to_owned(), r#"{"name":"a","max_attempts":0}"#),
         ("PATCH /messages/queues/jobs".to_owned(), r#"{"name":"b"}"#),
         ("GET /messages/queues/a%20b".to_owned(), ""),
         ("POST /messages/topics".to_owned(), r#"{"name":"a//b"}"#),

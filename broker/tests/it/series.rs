@@ -171,7 +171,7 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
         (status, serde_json::from_str::<Value>(&response).expect("JSON"))
     };
     let root = root_key(dir.path());
-    let new_key = json!({"id": "shop", "rights": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
+    let new_key = json!({"id": "shop", "permissions": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
     let key = create_key(broker.http, &root, &new_key.to_string());
     let statuses = [(&key, "shop"), (&key, "bank"), (&root, "bank")].map(|(key, service)| {
         send(key, "/v1/metrics", &orders_request(service, 2, &[point(ms, 1, "a")])).0
@@ -281,7 +281,7 @@ fn one_account_cannot_use_up_the_series_of_the_others() {
         let key = create_key(
             broker.http,
             &root,
-            &json!({"id": id, "rights": ["write metrics/#"]}).to_string(),
+            &json!({"id": id, "permissions": ["write metrics/#"]}).to_string(),
         );
         let points: Vec<_> = (0..if id == "flood" { 100 } else { 5 })
             .map(|n| point(ms, 1, &n.to_string()))
@@ -303,7 +303,7 @@ fn the_byte_rate_of_an_account_counts_what_is_stored() {
     let (dir, broker) = start_broker(&["--require-auth"]);
     let (root, ms) = (root_key(dir.path()), now_ms());
     let limits = json!({"bytes_per_second": 10_000});
-    let account = json!({"id": "thin", "rights": ["write metrics/#"], "limits": limits});
+    let account = json!({"id": "thin", "permissions": ["write metrics/#"], "limits": limits});
     let key = create_key(broker.http, &root, &account.to_string());
     // The request names the instance once, and the record of each timestamp repeats it.
     let instance =

@@ -31,7 +31,6 @@ pub enum ValueKind {
     /// (`unhealthy`), and not the alert's numeric `value`, which would add nothing.
     Equality,
     /// The increase of a counter.
-    #[serde(rename = "growth")]
     Increase,
     /// The mean over a time window.
     Mean,
@@ -59,7 +58,6 @@ pub struct Alert {
     /// samples.
     pub limit: String,
     /// Whether the rule fires when no samples arrive.
-    #[serde(rename = "absence")]
     pub is_absence_rule: bool,
     /// The time at which the problem began, in Unix milliseconds.
     pub since_ms: Option<u64>,
@@ -68,7 +66,7 @@ pub struct Alert {
     /// Whether the sample was late: it could not be sent when it was measured.
     pub late: bool,
     /// What `value` holds, for example the measured value, the increase of a counter, or a mean.
-    #[serde(default, rename = "sense")]
+    #[serde(default)]
     pub value_kind: ValueKind,
     /// The reason for the change, if the measured value does not explain it. Example: the container was removed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -78,7 +76,7 @@ pub struct Alert {
     pub context: String,
     /// The complete text of the alert. It is set only for test notifications and for alerts that were read from the
     /// record of another consumer. For all other alerts, the text is built from the other fields.
-    #[serde(default, skip_serializing_if = "String::is_empty", rename = "said")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub custom_text: String,
     /// The labels and annotations, if the rule is a PromQL rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -184,7 +182,6 @@ impl Alert {
         references: &[String],
     ) -> String {
         let firing_notified = state.is_some_and(|state| state.firing_notified);
-        // `told` and `told_by` are the old names, which consumers of the previous release read at a takeover.
         let mut record = json!({
             "ts": self.at_ms,
             "state": self.state(),
@@ -197,7 +194,6 @@ impl Alert {
             "since": self.since_ms,
             "late": self.late,
             "firing_notified": firing_notified,
-            "told": firing_notified,
             "consumer": consumer,
             "text": describe(self),
         });
@@ -219,7 +215,6 @@ impl Alert {
         }
         if !actions.notified_via.is_empty() {
             record["notified_via"] = json!(actions.notified_via);
-            record["told_by"] = json!(actions.notified_via);
         }
         if !references.is_empty() {
             record["messages"] = json!(references);

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Destination, PendingNotification};
+use super::PendingNotification;
+use super::encoding::{has_other_version, to_versioned_json};
 
 /// The maximum size of `alerts.dead`, in bytes. This is enough for about ten thousand notifications.
 const BYTES_MAX: u64 = 16 << 20;
@@ -30,18 +31,7 @@ pub struct DeadLetter {
     /// Why delivery was abandoned.
     pub reason: String,
     /// The notification that was not delivered.
-    #[serde(rename = "notice")]
     pub notification: PendingNotification,
-}
-
-impl DeadLetter {
-    /// Splits an e-mail that is addressed to all recipients together into one dead letter for each of
-    /// `recipients`. Only earlier versions wrote such e-mails. Any other dead letter is returned unchanged.
-    #[must_use]
-    pub(crate) fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
-        let notifications = self.notification.clone().split_by_recipient(recipients).into_iter();
-        notifications.map(|notification| Self { notification, ..self.clone() }).collect()
-    }
 }
 
 /// The file of dead letters in a consumer's directory.
@@ -57,6 +47,8 @@ pub enum DeadLetterError {
     Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is full: resend its notifications with `aklight alerts retry`, or move it away", path.display())]
     Full { path: PathBuf },
+    #[error("{} holds notifications of another version of AKLight: resend them with that version, or move the file away", path.display())]
+    OtherVersion { path: PathBuf },
     /// `line` counts from 1.
     #[error("line {line} of {} is not valid ({source}): remove it and retry", path.display())]
     Line { path: PathBuf, line: usize, source: serde_json::Error },
@@ -64,6 +56,15 @@ pub enum DeadLetterError {
 
 fn io_error(operation: &'static str, path: &Path, source: io::Error) -> DeadLetterError {
     DeadLetterError::Io { operation, path: path.to_owned(), source }
+}
+
+/// Refuses a file with a line of another format version. A file that cannot be read is left to the caller.
+fn check_version(path: &Path) -> Result<(), DeadLetterError> {
+    let content = std::fs::read(path).unwrap_or_default();
+    if content.split(|byte| *byte == b'\n').any(has_other_version) {
+        return Err(DeadLetterError::OtherVersion { path: path.to_owned() });
+    }
+    Ok(())
 }
 
 impl DeadLetterFile {
@@ -84,8 +85,7 @@ impl DeadLetterFile {
     /// # Errors
     /// If the file is full or cannot be written.
     pub fn append(&self, dead_letter: &DeadLetter) -> Result<(), DeadLetterError> {
-        let mut line = serde_json::to_vec(dead_letter)
-            .unwrap_or_else(|error| unreachable!("plain structs are always JSON: {error}"));
+        let mut line = to_versioned_json(dead_letter);
         line.push(b'\n');
         let error = |source| io_error("write", &self.path, source);
         if let Some(dir) = self.path.parent() {
@@ -108,9 +108,13 @@ impl DeadLetterFile {
     /// are returned. The file stays until [`DeadLetterFile::remove_taken`] is called.
     ///
     /// # Errors
-    /// If the file cannot be moved or read, or has an invalid line. No dead letter is lost then.
+    /// If the file cannot be moved or read, or has a line that is invalid or of another format version. No dead letter
+    /// is lost then.
     pub fn take(&self) -> Result<Vec<DeadLetter>, DeadLetterError> {
         let path = self.retry_path();
+        check_version(&self.path)?;
+        check_version(&path)?;
+
         if !path.exists() {
             match std::fs::rename(&self.path, &path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -191,20 +195,15 @@ mod tests {
     }
 
     #[test]
-    fn a_legacy_email_is_split_by_recipient() {
-        let email = |to: &str| Destination::Email { to: to.to_owned() };
-        let recipients = [email("anna@example.org"), email("ben@example.org")];
-        let mut to_all = dead_letter("one");
-        to_all.notification.destination = email("");
-        let split = to_all.clone().split_by_recipient(&recipients);
-        let to: Vec<_> =
-            split.iter().map(|it| it.notification.destination.display_name()).collect();
-        assert_eq!(to, ["anna@example.org", "ben@example.org"]);
-        assert_eq!(
-            to_all.clone().split_by_recipient(&[]),
-            [to_all],
-            "kept if there are no recipients"
-        );
-        assert_eq!(dead_letter("one").split_by_recipient(&recipients[..1]), [dead_letter("one")]);
+    fn a_file_of_another_version_is_refused_and_left_unchanged() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = DeadLetterFile::new(dir.path());
+        let without_version = serde_json::to_vec(&dead_letter("one")).expect("JSON");
+        std::fs::write(file.path(), &without_version).expect("written");
+
+        let error = file.take().expect_err("refused");
+
+        assert!(matches!(error, DeadLetterError::OtherVersion { .. }), "{error}");
+        assert_eq!(std::fs::read(file.path()).expect("read"), without_version);
     }
 }

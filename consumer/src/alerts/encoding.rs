@@ -4,7 +4,7 @@
 //! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
-//! AKLIGHT-CONSUMER|2
+//! AKLIGHT-CONSUMER|3
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
@@ -16,26 +16,28 @@
 //! rule|{JSON}           a rule that a user added
 //! mute|{JSON}           a mute that a user set
 //! acknowledged|{JSON}   an alert that a user acknowledged
-//! stand-in|{JSON}       a fallback channel that reported an alert
-//! notice|{JSON}         a notification that is not delivered yet
-//! announcement|{JSON}   an alert event that the broker has not stored yet
+//! fallback|{JSON}       a fallback channel that reported an alert
+//! notification|{JSON}   a notification that is not delivered yet
+//! event|{JSON}          an alert event that the broker has not stored yet
 //! end|CRC-32C of all bytes before this line, in hexadecimal digits
 //! ```
 //!
 //! A user can find the line of a topic with `grep 'topic|NAME'`. The last line holds a checksum, because a changed
 //! digit in an offset would otherwise make the consumer silently skip or repeat records.
 //!
-//! Files of version 1 have no `labels`, `name`, `rule`, `mute`, `acknowledged` and `stand-in` lines. They are read in
-//! the same way.
+//! The watchdog's file and the dead letters hold some of the same types, so they have the same format version.
 
 use std::fmt::Write as _;
 
 use aklight_common::{Offset, PartitionId, Topic};
+use serde_json::{Value, json};
 
 use super::ConsumerState;
 
-const HEADER: &str = "AKLIGHT-CONSUMER|2";
-const HEADER_V1: &str = "AKLIGHT-CONSUMER|1";
+/// The format version of a consumer's files. Files of any other version are refused, and left unchanged.
+const VERSION: u32 = 3;
+/// The first line of the state file, without the version.
+const HEADER: &str = "AKLIGHT-CONSUMER|";
 const COMMENT: &str = "\
 # State of aklight-consumer: the records that it has processed, and the messages that it must send.
 # partition|number|next offset to process
@@ -48,9 +50,12 @@ const EDITED: &str = "edited";
 /// Why a text is not a valid state file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The first line is not the header of a known version of the file format.
+    /// The first line is not the header of a state file.
     #[error("it does not begin with '{HEADER}'")]
     Header,
+    /// The file is intact, but has another format version.
+    #[error("it has format version {0}, and this program reads only version {VERSION}")]
+    Version(u32),
     #[error("it is not UTF-8 text")]
     NotText,
     /// The last line is missing, or its checksum is wrong.
@@ -62,7 +67,7 @@ pub enum DecodeError {
 
 /// Returns the state of a consumer as the content of its state file.
 pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
-    let mut text = format!("{HEADER}\n{COMMENT}");
+    let mut text = format!("{HEADER}{VERSION}\n{COMMENT}");
     // Writing to a string cannot fail.
     let _ = writeln!(text, "consumer|{}", state.consumer);
     let _ = writeln!(
@@ -82,9 +87,9 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     write_json_lines(&mut text, "rule", &state.runtime_rules);
     write_json_lines(&mut text, "mute", &state.mutes);
     write_json_lines(&mut text, "acknowledged", &state.acknowledged);
-    write_json_lines(&mut text, "stand-in", &state.fallbacks);
-    write_json_lines(&mut text, "notice", &state.notifications);
-    write_json_lines(&mut text, "announcement", &state.alert_events);
+    write_json_lines(&mut text, "fallback", &state.fallbacks);
+    write_json_lines(&mut text, "notification", &state.notifications);
+    write_json_lines(&mut text, "event", &state.alert_events);
     let checksum = crc32c::crc32c(text.as_bytes());
     let _ = writeln!(text, "end|{checksum:08x}");
     text.into_bytes()
@@ -105,9 +110,9 @@ fn write_json_lines<'a, T: serde::Serialize + 'a>(
 /// Reads the state of a consumer from the content of its state file.
 pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
     let text = std::str::from_utf8(content).map_err(|_| DecodeError::NotText)?;
-    if !matches!(text.lines().next(), Some(HEADER | HEADER_V1)) {
-        return Err(DecodeError::Header);
-    }
+    let version = text.lines().next().and_then(|line| line.strip_prefix(HEADER)?.parse().ok());
+    let version: u32 = version.ok_or(DecodeError::Header)?;
+
     let body_end = text.trim_end().rfind('\n').ok_or(DecodeError::Checksum)? + 1;
     let (body, end) = text.split_at(body_end);
     let checksum = format!("{:08x}", crc32c::crc32c(body.as_bytes()));
@@ -116,6 +121,11 @@ pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
         Some(stored) if stored == checksum => {}
         _ => return Err(DecodeError::Checksum),
     }
+    // The checksum comes first, so that a corrupt digit is not taken for another version.
+    if version != VERSION {
+        return Err(DecodeError::Version(version));
+    }
+
     let mut state = ConsumerState::new("", 0);
     for (n, line) in body.lines().enumerate().skip(1) {
         if !line.is_empty() && !line.starts_with('#') {
@@ -150,13 +160,25 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         "rule" => state.runtime_rules.push(serde_json::from_str(rest).ok()?),
         "mute" => state.mutes.push(serde_json::from_str(rest).ok()?),
         "acknowledged" => state.acknowledged.push(serde_json::from_str(rest).ok()?),
-        "stand-in" => state.fallbacks.push_back(serde_json::from_str(rest).ok()?),
+        "fallback" => state.fallbacks.push_back(serde_json::from_str(rest).ok()?),
         "state" => state.alert_states.push(serde_json::from_str(rest).ok()?),
-        "notice" => state.notifications.push(serde_json::from_str(rest).ok()?),
-        "announcement" => state.alert_events.push_back(serde_json::from_str(rest).ok()?),
+        "notification" => state.notifications.push(serde_json::from_str(rest).ok()?),
+        "event" => state.alert_events.push_back(serde_json::from_str(rest).ok()?),
         _ => return None,
     }
     Some(())
+}
+
+/// Encodes a struct as a JSON object with the additional field `version`.
+pub(crate) fn to_versioned_json(value: &impl serde::Serialize) -> Vec<u8> {
+    let mut object = json!(value);
+    object["version"] = json!(VERSION);
+    object.to_string().into_bytes()
+}
+
+/// Whether `content` is valid JSON, but lacks the version that [`to_versioned_json`] writes.
+pub(crate) fn has_other_version(content: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(content).is_ok_and(|object| object["version"] != VERSION)
 }
 
 #[cfg(test)]
@@ -276,25 +298,6 @@ pub(super) mod tests {
     fn the_state_round_trips() {
         let state = example_state();
         assert_eq!(decode(&encode(&state)), Ok(state));
-    }
-
-    /// The fixture is a state file that an earlier build wrote in version 1 of the format.
-    #[test]
-    fn a_file_of_version_1_is_read() {
-        let state = decode(include_bytes!("../../tests/fixtures/version1.offsets")).expect("read");
-        assert_eq!((state.next_sequence, state.next_notification_id), (2, 3));
-        assert_eq!(state.next_offsets[&PartitionId(1)], Offset(42));
-        assert_eq!(
-            state.alert_states[0].state.phase,
-            AlertPhase::Firing { since_ms: 7, notified_ms: 9 }
-        );
-        assert_eq!(state.notifications[0].destination, Destination::Console);
-        assert_eq!(state.notifications[1].sid.as_deref(), Some("SM1"));
-        assert_eq!(
-            (state.notifications[1].due_ms, state.notifications[1].alert.value_kind),
-            (0, ValueKind::Value)
-        );
-        assert_eq!(state.alert_events.len(), 1);
     }
 
     #[test]

@@ -39,7 +39,7 @@
 pub mod actions;
 pub(crate) mod alert;
 pub(crate) mod dead_letter;
-mod encoding;
+pub(crate) mod encoding;
 pub(crate) mod state;
 pub(crate) mod state_file;
 

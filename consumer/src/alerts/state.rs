@@ -58,17 +58,12 @@ pub enum Destination {
     },
     /// A webhook.
     Webhook {
-        /// The webhook's host name, such as `ntfy.sh`. It is empty if the state file comes from an earlier version that
-        /// supported only one webhook.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
+        /// The webhook's host name, such as `ntfy.sh`.
         to: String,
     },
     /// An e-mail recipient.
     Email {
-        /// The address as in the settings: `anna@example.org` or `Anna <anna@example.org>`. It is empty if the
-        /// state file comes from an earlier version that sent one mail to all recipients: see
-        /// `PendingNotification::split_by_recipient`.
-        #[serde(default)]
+        /// The address as in the settings: `anna@example.org` or `Anna <anna@example.org>`.
         to: String,
     },
 }
@@ -89,9 +84,7 @@ impl Destination {
     pub(crate) fn recipient(&self) -> Option<String> {
         match self {
             Self::WhatsApp { to } => Some(mask_number(to)),
-            Self::Email { to } | Self::Webhook { to } => {
-                Some(to.clone()).filter(|to| !to.is_empty())
-            }
+            Self::Email { to } | Self::Webhook { to } => Some(to.clone()),
             Self::Console => None,
         }
     }
@@ -113,14 +106,13 @@ pub struct PendingNotification {
     /// The alert, or the first one of several.
     pub alert: Alert,
     /// The other alerts in the same notification.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", rename = "more")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_alerts: Vec<Alert>,
     /// The earliest time at which the notification is sent, in Unix milliseconds. Until then more alerts may be added.
     #[serde(default)]
     pub due_ms: u64,
     /// Whether the notification is certainly unsent, so that its content may still change. It is true until the
-    /// notification is passed to a delivery service. It is false if a state file of an earlier version lacks this
-    /// field, because such a notification may already have been sent.
+    /// notification is passed to a delivery service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsent: bool,
     /// The channels to try, in this order, if the notification cannot be delivered.
@@ -167,19 +159,6 @@ impl PendingNotification {
             "" => format!("[{consumer}-{} {}]", self.id, format_time(self.alert.at_ms)),
             stored => stored.to_owned(),
         }
-    }
-
-    /// Splits an e-mail that is addressed to all recipients together into one notification for each of `recipients`.
-    /// Only earlier versions created such e-mails. Any other notification is returned unchanged.
-    #[must_use]
-    pub(crate) fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
-        let for_all = matches!(&self.destination, Destination::Email { to } if to.is_empty());
-        if !for_all || recipients.is_empty() {
-            return vec![self];
-        }
-        let to =
-            |destination: &Destination| Self { destination: destination.clone(), ..self.clone() };
-        recipients.iter().map(to).collect()
     }
 
     /// Returns all alerts of the notification.
@@ -353,18 +332,6 @@ impl ConsumerState {
         self.next_notification_id += 1;
         self.notifications.push(PendingNotification { id, ..notification });
         id
-    }
-
-    /// Replaces each e-mail that is addressed to all recipients together with one e-mail for each recipient. Only
-    /// state files of earlier versions contain such e-mails.
-    pub(crate) fn split_legacy_emails(&mut self, recipients: &[Destination]) {
-        for notification in std::mem::take(&mut self.notifications) {
-            let mut split = notification.split_by_recipient(recipients).into_iter();
-            self.notifications.extend(split.next());
-            for notification in split {
-                self.add_notification(notification);
-            }
-        }
     }
 }
 

@@ -27,6 +27,8 @@ pub enum StateFileError {
          the file, end it with the line 'end|edited', and move it back", path.display(), moved_to.display()
     )]
     Corrupt { path: PathBuf, moved_to: PathBuf, source: DecodeError },
+    #[error("{} was written by another version of AKLight: run that version, or choose another directory with --offsets-dir", path.display())]
+    OtherVersion { path: PathBuf, source: DecodeError },
     /// Another process holds the lock file `path`.
     #[error("another consumer '{consumer}' already uses {}: give this one another --id", path.display())]
     InUse { consumer: String, path: PathBuf },
@@ -85,7 +87,7 @@ impl StateFile {
     /// do not exist. As a result, an unwritable directory is noticed at startup instead of at the first alert.
     ///
     /// # Errors
-    /// If the file cannot be read or created, is corrupt, is in use, or belongs to another consumer.
+    /// If the file cannot be read or created, is corrupt or in use, or is of another consumer or format version.
     pub fn open(
         dir: &Path,
         consumer: &str,
@@ -108,6 +110,9 @@ impl StateFile {
             Ok(state) if state.consumer == consumer => Ok((store, state)),
             Ok(state) => {
                 Err(StateFileError::WrongOwner { path: store.path, owner: state.consumer })
+            }
+            Err(source @ DecodeError::Version(_)) => {
+                Err(StateFileError::OtherVersion { path: store.path, source })
             }
             Err(source) => Err(store.quarantine(source, now_ms)),
         }
@@ -185,6 +190,21 @@ mod tests {
         assert!(text.contains("c.offsets.damaged-77") && text.contains("Start again"), "{text}");
         assert!(dir.path().join("c.offsets.damaged-77").exists());
         StateFile::open(dir.path(), "c", 78).expect("opened");
+    }
+
+    #[test]
+    fn a_file_of_another_version_is_refused_and_left_unchanged() {
+        for version in [2, 99] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let path = dir.path().join("c.offsets");
+            let content = format!("AKLIGHT-CONSUMER|{version}\nconsumer|c\nend|edited\n");
+            std::fs::write(&path, &content).expect("written");
+
+            let error = StateFile::open(dir.path(), "c", 1).expect_err("refused");
+
+            assert!(matches!(error, StateFileError::OtherVersion { .. }), "{error}");
+            assert_eq!(std::fs::read_to_string(&path).expect("read"), content);
+        }
     }
 
     #[test]

@@ -99,8 +99,6 @@ impl Dispatcher {
         state: &mut ConsumerState,
     ) -> Self {
         let DispatcherOutputs { console, notifiers, alert_events, dead_letter_file } = outputs;
-        let email = notifiers.iter().find(|notifier| notifier.channel == Channel::Email);
-        state.split_legacy_emails(email.map_or(&[], |notifier| &notifier.destinations));
         let notifications = std::mem::take(&mut state.notifications);
         Self {
             suppressions: Suppressions::new(quiet_hours, state),
@@ -651,7 +649,7 @@ impl Dispatcher {
         let mut fields = json!({ "reason": reason });
         let fallback_references = self.fall_back(evaluator, &notification, now_ms);
         if !fallback_references.is_empty() {
-            fields["instead"] = json!(fallback_references);
+            fields["fallback_references"] = json!(fallback_references);
         }
         self.publish_delivery(id, status, fields, now_ms);
     }
@@ -885,7 +883,7 @@ impl Dispatcher {
         now_ms: u64,
     ) -> usize {
         for (topic, record) in records {
-            for channel in record.notified_via() {
+            for channel in &record.notified_via {
                 self.add_fallback(&record.alert(), *channel);
             }
             if let Some(by) = record.acknowledged_by.as_ref().filter(|_| record.is_firing()) {

@@ -138,7 +138,6 @@ fn cancelled_payload(alert_event: &AlertEvent) -> String {
     if alert_event.topic.starts_with("alerts/") {
         record["state"] = json!("ok");
         record["firing_notified"] = json!(false);
-        record["told"] = json!(false);
         record["messages"] = json!([]);
     } else if matches!(record["status"].as_str(), Some("queued" | "delayed")) {
         record["status"] = json!("failed");
@@ -166,32 +165,24 @@ pub(super) struct AlertRecord {
     #[serde(default)]
     pub(super) messages: Vec<String>,
     since: Option<u64>,
-    /// The time of the newest sample, by the clock of the host that measured it. Missing in records of earlier
-    /// versions.
+    /// The time of the newest sample, by the clock of the host that measured it. Missing if there was no sample.
     sample_ts: Option<u64>,
     #[serde(default)]
     late: bool,
-    /// Whether users were last notified that the alert is firing. Records from earlier versions lack this field.
-    firing_notified: Option<bool>,
-    #[serde(rename = "told")]
-    legacy_firing_notified: Option<bool>,
+    /// Whether users were last notified that the alert is firing.
+    #[serde(default)]
+    firing_notified: bool,
     #[serde(default)]
     consumer: String,
     pub(super) acknowledged_by: Option<String>,
-    notified_via: Option<Vec<Channel>>,
-    #[serde(default, rename = "told_by")]
-    legacy_notified_via: Vec<Channel>,
-    muted_until: Option<u64>,
+    /// The fallback channels that have reported the alert.
+    #[serde(default)]
+    pub(super) notified_via: Vec<Channel>,
     #[serde(flatten)]
     details: Option<Arc<AlertDetails>>,
 }
 
 impl AlertRecord {
-    /// Returns the fallback channels that have reported the alert.
-    pub(super) fn notified_via(&self) -> &[Channel] {
-        self.notified_via.as_ref().unwrap_or(&self.legacy_notified_via)
-    }
-
     pub(super) fn is_firing(&self) -> bool {
         self.state == "firing"
     }
@@ -216,11 +207,9 @@ impl AlertRecord {
             }
             _ => AlertPhase::Ok,
         };
-        let firing_notified = self.firing_notified.or(self.legacy_firing_notified);
-        let maybe_notified = self.is_firing() && !self.late && self.muted_until.is_none();
         AlertInstanceState {
             phase,
-            firing_notified: firing_notified.unwrap_or(maybe_notified),
+            firing_notified: self.firing_notified,
             // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker sends
             // them again. It does so if the previous consumer did not acknowledge them.
             sample_ms: sample_ms.saturating_add(1),
@@ -273,7 +262,7 @@ struct DeliveryRecord {
     reference: String,
     #[serde(default)]
     recipient: usize,
-    #[serde(default, rename = "instead")]
+    #[serde(default)]
     fallback_references: Vec<String>,
 }
 

@@ -91,7 +91,6 @@ pub enum AlertPhase {
         /// When the problem began, by the consumer's clock.
         since_ms: u64,
         /// When the last alert or reminder was issued, by the consumer's clock.
-        #[serde(rename = "said_ms")]
         notified_ms: u64,
     },
 }
@@ -103,15 +102,13 @@ pub struct AlertInstanceState {
     #[serde(flatten)]
     pub phase: AlertPhase,
     /// Whether the last notification reported the rule as firing.
-    #[serde(rename = "told")]
     pub firing_notified: bool,
     /// The time of the newest sample, by the clock of the host that measured it.
     pub sample_ms: u64,
     /// When the last sample arrived, by the consumer's clock.
-    #[serde(rename = "heard_ms")]
     pub last_seen_ms: u64,
     /// For how long the consumer could have received a sample since then, up to `checked_ms`.
-    #[serde(default, skip_serializing_if = "is_zero", rename = "unheard_ms")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub absent_ms: u64,
     /// When `absent_ms` was last increased, by the consumer's clock.
     #[serde(skip)]
@@ -143,16 +140,16 @@ pub struct AlertInstanceState {
     pub ended_ms: u64,
     /// The minimum time for which the rule's `clear` condition must hold to end the current alert. This is set only if
     /// the alert fired soon after the previous alert had ended.
-    #[serde(default, skip_serializing_if = "is_zero", rename = "relapse_ms")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub recurrence_clear_ms: u64,
     /// When the topic's container was removed, by the consumer's clock, or 0 if it exists.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub removed_ms: u64,
     /// Whether a reminder was suppressed, for example by a mute, and must be sent later.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not", rename = "reminder_owed")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reminder_pending: bool,
     /// The increase of the counter, for rules that compare increase.
-    #[serde(default, skip_serializing_if = "CounterIncrease::is_empty", rename = "growth")]
+    #[serde(default, skip_serializing_if = "CounterIncrease::is_empty")]
     pub increase: CounterIncrease,
     /// The mean, for rules that compare a mean. It is not stored, so it is computed anew after a restart.
     #[serde(skip)]
@@ -294,7 +291,6 @@ pub enum ChangeKind {
     /// ok → pending: the condition has begun to hold, but not yet for long enough to fire.
     Pending,
     /// pending → ok: the condition did not hold for long enough.
-    #[serde(rename = "lapsed")]
     Cancelled,
     /// ok or pending → firing: the alert begins to fire.
     Fired,

@@ -39,6 +39,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tracing::error;
 
 use crate::ConsumerArgs;
+use crate::alerts::encoding::{has_other_version, to_versioned_json};
 use crate::alerts::state::NOTIFICATIONS_MAX;
 use crate::alerts::{Alert, Destination, state_file};
 use crate::notify::Notifier;
@@ -140,9 +141,18 @@ impl Watchdog {
             if let Ok(Some(channels)) = tokio::time::timeout(LOAD_TIMEOUT, stored.recv()).await {
                 self.set_stored_channels(channels);
             }
-            self.outbox = load(path.clone()).await.unwrap_or_default();
-            self.outbox.resume(&self.destinations());
-            tokio::spawn(save(path, outbox_rx));
+            let content = load(path.clone()).await.unwrap_or_default();
+            if has_other_version(&content) {
+                error!(
+                    "{} was written by another version of AKLight, so the watchdog does not save its state: move \
+                     the file away, and restart",
+                    path.display()
+                );
+            } else {
+                self.outbox = serde_json::from_slice(&content).unwrap_or_default();
+                self.outbox.resume(&self.destinations());
+                tokio::spawn(save(path, outbox_rx));
+            }
         }
         let is_down = self.outbox.firing().is_some();
         let mut detector = OutageDetector::new(self.args.watchdog_timeout, started_ms, is_down);
@@ -295,17 +305,16 @@ async fn watch_stored_channels(args: Arc<ConsumerArgs>, channels: mpsc::Sender<V
 }
 
 /// Reads the state that the previous run saved. Returns `None` if there is none, or if it cannot be read in time.
-async fn load(path: PathBuf) -> Option<WatchdogOutbox> {
+async fn load(path: PathBuf) -> Option<Vec<u8>> {
     let read = spawn_blocking(move || state_file::read_companion(&path));
-    let content = tokio::time::timeout(LOAD_TIMEOUT, read).await.ok()?.ok()?.ok()?;
-    serde_json::from_slice(&content).ok()
+    tokio::time::timeout(LOAD_TIMEOUT, read).await.ok()?.ok()?.ok()
 }
 
 /// Saves each new state. Failures are not logged, because the engine reports an unwritable directory already.
 async fn save(path: PathBuf, mut states: watch::Receiver<WatchdogOutbox>) {
     while states.changed().await.is_ok() {
         let (path, state) = (path.clone(), states.borrow_and_update().clone());
-        let content = serde_json::to_vec(&state).ok().filter(|_| !state.is_empty());
+        let content = if state.is_empty() { None } else { Some(to_versioned_json(&state)) };
         let written =
             spawn_blocking(move || state_file::write_companion(&path, content.as_deref()));
         if !matches!(written.await, Ok(Ok(()))) {

@@ -30,7 +30,6 @@ const STABLE_AFTER_MS: u64 = 30_000;
 struct ProgressReport {
     uptime_ms: u64,
     has_evaluated: bool,
-    #[serde(rename = "component")]
     source: FailureSource,
     cause: String,
 }

@@ -53,7 +53,7 @@ fn new_notification(id: u64, destination: Destination) -> PendingNotification {
 }
 
 fn webhook_destination() -> Destination {
-    Destination::Webhook { to: String::new() }
+    Destination::Webhook { to: "127.0.0.1".to_owned() }
 }
 
 fn email_destination() -> Destination {

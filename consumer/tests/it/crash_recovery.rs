@@ -128,7 +128,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     })
     .await;
     until("all is recorded", || broker.alert_states("hot").len() as u64 >= 2 * ROUNDS).await;
-    until("no message waits", || !state_file(dir.path()).contains("\nnotice|")).await;
+    until("no message waits", || !state_file(dir.path()).contains("\nnotification|")).await;
     lines.extend(last.kill());
     assert_eq!(broker.alert_states("hot").len() as u64, 2 * ROUNDS, "seed {seed}");
     let keys_by_alert = idempotency_keys(&webhook).await;
@@ -330,5 +330,6 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
     let restarted = offline.start(&offline.first_dir);
     until("it is sent", || restarted.log().contains("pending notifications of the previous run"))
         .await;
-    until("no message waits", || !state_file(offline.first_dir.path()).contains("\nnotice|")).await;
+    until("no message waits", || !state_file(offline.first_dir.path()).contains("\nnotification|"))
+        .await;
 }

@@ -10,13 +10,13 @@ use std::collections::HashSet;
 
 use aklight_common::{Offset, PartitionId, Topic};
 use aklight_consumer::alerts::{
-    Alert, AlertEvent, DeadLetterFile, Destination, PendingNotification, describe,
+    AlertEvent, DeadLetterFile, Destination, PendingNotification, describe,
 };
 use aklight_consumer::engine::failover::PredecessorState;
 use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
 use aklight_consumer::rules::{ChangeKind, Channel};
 use harness::{
-    EngineSetup, NOW_MS, TestEngine, anna, ben, emailed_texts, message, parse_rules, statuses,
+    EngineSetup, NOW_MS, TestEngine, anna, emailed_texts, message, parse_rules, statuses,
 };
 use serde_json::Value;
 
@@ -411,23 +411,6 @@ fn the_delivery_status_is_recorded() {
     assert_eq!(statuses_of(whatsapp), ["queued", "sent", "delivered"]);
     assert_eq!(statuses_of(mail), ["queued", "sent"]);
     assert_eq!((&records[0]["rule"], &records[0]["state"]), (&"hot".into(), &"firing".into()));
-}
-
-/// In state files of earlier versions, one e-mail is addressed to all recipients together. The
-/// consumer sends such an e-mail to each recipient separately.
-#[test]
-fn a_legacy_email_is_sent_to_each_recipient() {
-    let all = serde_json::from_str(r#"{"channel":"email"}"#).expect("the legacy format");
-    let mut id = 0;
-    let setup = EngineSetup::new(EMAIL_RULE).with_state(|state| {
-        id = state.add_notification(PendingNotification::new(0, all, Alert::example()))
-    });
-    let mut harness = EngineSetup { recipients: vec![anna(), ben()], ..setup }.start(NOW_MS);
-    let requests = harness.take_requests();
-    let to: Vec<_> =
-        requests.iter().map(|request| request.notification.destination.clone()).collect();
-    assert_eq!(to, [anna(), ben()]);
-    assert!(requests[0].notification.id == id && requests[1].notification.id > id, "{requests:?}");
 }
 
 /// A new rule must not treat a known topic as if it had been absent since 1970. It counts the absence from the last

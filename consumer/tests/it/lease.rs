@@ -102,7 +102,7 @@ async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
     until("it is muted", || newest().is_some_and(|record| record["mutes"][0]["by"] == "anna"))
         .await;
     let record = newest().expect("a lease");
-    assert_eq!((&record["machines"], &record["containers"]), (&1.into(), &1.into()), "{record}");
+    assert_eq!((&record["hosts"], &record["containers"]), (&1.into(), &1.into()), "{record}");
     assert!(record["rules"].as_u64() > Some(5) && record["channels"][0] == "console", "{record}");
     consumer.signal(nix::sys::signal::Signal::SIGTERM);
     consumer.wait();

@@ -439,15 +439,11 @@ fn check_values(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), Strin
 /// `command` and for the subcommands in `path`.
 fn with_defaults(mut command: Command, path: &[String], defaults: &DefaultOverrides) -> Command {
     command = command.mut_args(|arg| {
-        match arg.get_long().and_then(|long| defaults.get(long)) {
-            None => arg,
-            Some(list) => {
-                // An argument is a secret if `--help` hides the value of its environment variable. In that case,
-                // `--help` must also hide the default value, which comes from the settings file.
-                let hidden = arg.is_hide_env_values_set() || arg.is_hide_default_value_set();
-                arg.required(false).hide_default_value(hidden).default_values(list)
-            }
-        }
+        let Some(list) = arg.get_long().and_then(|long| defaults.get(long)) else { return arg };
+        // An argument is a secret if `--help` hides the value of its environment variable. In that case,
+        // `--help` must also hide the default value, which comes from the settings file.
+        let hidden = arg.is_hide_env_values_set() || arg.is_hide_default_value_set();
+        arg.required(false).hide_default_value(hidden).default_values(list)
     });
     match path.split_first() {
         Some((next, rest)) => {

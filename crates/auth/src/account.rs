@@ -33,7 +33,6 @@ pub struct Account {
     /// Whether this is a user or a key.
     pub kind: AccountKind,
     /// The roles and permissions granted to the account.
-    #[serde(rename = "rights")]
     pub grants: Vec<PermissionGrant>,
     /// The account's limits on requests, bytes and connections.
     #[serde(default)]

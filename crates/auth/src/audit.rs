@@ -43,7 +43,6 @@ pub struct AuditEntry {
     /// The time in Unix milliseconds.
     pub ts: u64,
     /// The account, if it is known.
-    #[serde(rename = "who")]
     pub account: Option<String>,
     /// The address of the client.
     pub from: IpAddr,
@@ -57,9 +56,6 @@ pub struct AuditEntry {
     /// The number of entries that were dropped just before this one, because of a rate limit or a full queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub omitted: Option<u64>,
-    /// The old name of `omitted`.
-    #[serde(rename = "left_out", skip_serializing_if = "Option::is_none")]
-    legacy_omitted: Option<u64>,
 }
 
 #[derive(Default)]
@@ -167,7 +163,6 @@ impl AuditLog {
             allowed: error.is_none(),
             reason: error.map(|error| truncate(&error.to_string())),
             omitted,
-            legacy_omitted: omitted,
         });
         self.queued.notify_one();
     }
@@ -203,6 +198,5 @@ mod tests {
         assert_eq!(entries.len(), QUEUE_MAX / 2 + 1);
         let last = entries.last().expect("entries");
         assert_eq!((last.allowed, last.omitted), (true, Some(100_000 - QUEUE_MAX as u64 / 2)));
-        assert_eq!(last.legacy_omitted, last.omitted);
     }
 }

@@ -223,7 +223,7 @@ mod tests {
 
     fn three_brokers(leader: Option<u64>, term: u64, lag: u64, second_state: &str) -> ClusterView {
         let view = json!({
-            "cluster": "c", "answered_by": 1, "version": "9", "later": true,
+            "cluster": "c", "reported_by": 1, "version": "9", "later": true,
             "brokers": [
                 { "id": 1, "address": "a:7000", "state": "alive", "voter": true, "fault": null },
                 { "id": 2, "address": "b:7000", "state": second_state, "voter": true, "fault": "slow 100" },
@@ -232,8 +232,8 @@ mod tests {
             "groups": [{
                 "group": "partition 0", "stream": "default", "leader": leader, "term": term, "voters": [1, 2],
                 "learners": [3], "committed": 40,
-                "replicas": [{ "broker": 1, "last": 40, "behind": 0 },
-                             { "broker": 3, "last": 0, "behind": lag }],
+                "replicas": [{ "broker": 1, "last": 40, "lag": 0 },
+                             { "broker": 3, "last": 0, "lag": lag }],
             }],
         });
         serde_json::from_value(view).expect("a view")

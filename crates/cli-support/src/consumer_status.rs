@@ -75,7 +75,7 @@ impl ConsumerStatus {
         format!(
             "Alerting active: {id}, {} on {}, {}; channels: {}",
             count("containers", "container"),
-            count("machines", "host"),
+            count("hosts", "host"),
             count("rules", "rule"),
             channels.join(", ")
         )

@@ -52,7 +52,7 @@ type LoginFuture = Pin<Box<dyn Future<Output = Result<Login, ClientError>> + Sen
 /// use serde_json::{Value, json};
 ///
 /// let admin = AdminClient::new(config);
-/// let queue = json!({ "name": "thumbnails", "attempts": 3 });
+/// let queue = json!({ "name": "thumbnails", "max_attempts": 3 });
 /// admin.mutate::<Value>(Method::POST, "/messages/queues", Some(&queue)).await?;
 /// let cluster: Value = admin.get("/cluster").await?;
 /// println!("{}", cluster["brokers"]);

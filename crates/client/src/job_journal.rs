@@ -302,6 +302,5 @@ pub struct LocalJobInput {
     pub job: Job,
     /// The command to execute, given as the offset of its record and its action. `None` for a query whose result goes
     /// to standard output.
-    #[serde(rename = "order")]
     pub command: Option<(u64, JobAction)>,
 }

@@ -77,9 +77,7 @@ pub(crate) enum CaSource {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
     pub(crate) key: Option<KeySource>,
-    #[serde(rename = "authorities")]
     pub(crate) ca_source: Option<CaSource>,
-    #[serde(rename = "allows_plain_key")]
     pub(crate) allows_plaintext_auth: bool,
 }
 

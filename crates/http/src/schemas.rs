@@ -38,9 +38,6 @@ pub(super) struct Records {
     now: u64,
     /// The number of records that did not fit into the response.
     omitted: u64,
-    /// The old name of `omitted`.
-    #[schema(rename = "left_out", deprecated)]
-    legacy_omitted: u64,
     records: Vec<Record>,
     /// Only from `/api/records`: false if the search ended early, because the request reached its read limit.
     #[schema(nullable = false)]

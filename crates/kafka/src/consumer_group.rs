@@ -108,7 +108,6 @@ pub(super) enum GroupPhase {
 pub(super) struct ConsumerGroup {
     pub(super) generation: i32,
     /// The last generation for which the group's leader has sent the assignments.
-    #[serde(rename = "assigned")]
     assigned_generation: i32,
     pub(super) protocol_type: String,
     pub(super) protocol: String,

@@ -62,7 +62,6 @@ pub(super) struct Subscription {
     pub(super) start: PartitionOffsets,
     /// The retained or newest records that must still be sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "owed")]
     pub(super) pending_retained: Option<PendingRetained>,
 }
 

@@ -35,7 +35,6 @@ struct SharedGroup {
     returned: VecDeque<RecordPosition>,
     members: Vec<SharedMember>,
     /// The index of the member that gets the next record.
-    #[serde(rename = "turn")]
     next_member: usize,
 }
 

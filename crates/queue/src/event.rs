@@ -15,35 +15,27 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 pub enum QueueEvent {
     /// Assigns messages to a worker.
-    #[serde(rename = "take")]
     Assign {
         /// The messages, with the number of this delivery attempt.
         messages: Vec<Receipt>,
         /// The visibility timeout.
-        #[serde(rename = "hold_ms")]
         visibility_timeout_ms: u32,
         /// A description of the worker. It is only informational.
-        #[serde(rename = "by")]
         worker: String,
     },
     /// Assigns messages from the same batch as this record to a worker. Their ids were not known when the batch was
     /// built.
-    #[serde(rename = "take_new")]
     AssignNew {
         /// The messages. Instead of an id, each item holds how many offsets before this record its first message is.
         before: Vec<IdRange>,
         /// The visibility timeout.
-        #[serde(rename = "hold_ms")]
         visibility_timeout_ms: u32,
         /// A description of the worker. It is only informational.
-        #[serde(rename = "by")]
         worker: String,
     },
     /// A worker acknowledges messages.
-    #[serde(rename = "done")]
     Ack(Vec<Receipt>),
     /// A worker returns messages to the queue after a failed attempt.
-    #[serde(rename = "back")]
     Nack {
         /// The messages.
         messages: Vec<Receipt>,
@@ -53,12 +45,10 @@ pub enum QueueEvent {
         reason: String,
     },
     /// A worker sets a new visibility timeout.
-    #[serde(rename = "hold")]
     ChangeVisibility {
         /// The messages.
         messages: Vec<Receipt>,
         /// The timeout, counted from now.
-        #[serde(rename = "hold_ms")]
         visibility_timeout_ms: u32,
         /// Whether a worker may also use its receipt from an earlier delivery of the message, as SQS allows. Such a
         /// receipt cannot shorten the timeout.
@@ -72,7 +62,6 @@ pub enum QueueEvent {
         /// The destination queue. If `None`, each message returns to the queue that it originally came from.
         to: Option<QueueName>,
         /// Whether the messages are dead letters, which move because their last attempt has failed.
-        #[serde(rename = "dead")]
         is_dead_letter: bool,
     },
     /// The broker removes messages.
@@ -80,7 +69,6 @@ pub enum QueueEvent {
         /// The messages.
         messages: Vec<IdRange>,
         /// The reason.
-        #[serde(rename = "why")]
         reason: RemovalReason,
     },
     /// The queue is created, or its settings are changed.
@@ -89,7 +77,6 @@ pub enum QueueEvent {
         settings: QueueSettings,
         /// The offset of the record that set the queue's current settings, or `None` to create the queue. The event is
         /// ignored if another record has changed the settings since.
-        #[serde(rename = "after")]
         expected_offset: Option<u64>,
     },
     /// All messages before this record are removed.
@@ -107,7 +94,6 @@ pub enum RemovalReason {
     /// The messages' time to live has passed.
     Expired,
     /// The messages' records are corrupt, and no other replica has them.
-    #[serde(rename = "damaged")]
     Corrupt,
 }
 

@@ -42,11 +42,9 @@ impl ClockReading {
 pub(crate) struct MessageRange {
     /// The offset of the first message's record. It equals the message's id, unless an older release has copied the
     /// record to save it from retention.
-    #[serde(rename = "at")]
     pub offset: u64,
     pub count: u32,
     pub bytes: u32,
-    #[serde(rename = "each")]
     pub meta: MessageMeta,
 }
 
@@ -64,7 +62,6 @@ pub(crate) struct MessageMeta {
     /// The log time at which the time to live set by the sender ends, or 0 if the sender set none.
     pub expires_ms: u64,
     /// The log time of the first delivery attempt, or 0 if there has been no attempt.
-    #[serde(rename = "first_taken_ms")]
     pub first_delivered_ms: u64,
     pub attempts: u32,
     pub size_class: u8,
@@ -80,9 +77,7 @@ pub(crate) enum MessageState {
     Waiting,
     /// A worker has received the message. The state remains after the timeout passes, because a timeout writes no
     /// record.
-    #[serde(rename = "InHand")]
     InFlight {
-        #[serde(rename = "hold_ms")]
         visibility_timeout_ms: u32,
     },
     Moving(Arc<MessageMove>),
@@ -106,7 +101,6 @@ pub struct MessageMove {
     /// The destination queue. If `None`, each message returns to the queue that it originally came from.
     pub to: Option<QueueName>,
     /// Whether the messages move because their last attempt has failed.
-    #[serde(rename = "dead")]
     pub is_dead_letter: bool,
 }
 

@@ -148,13 +148,11 @@ pub struct BrokerIdentity {
     /// The id and address of each broker that formed the cluster. Empty if this broker joined the cluster later, or
     /// started as a single broker.
     #[serde(default)]
-    #[serde(rename = "founders")]
     pub initial_members: Vec<(u64, String)>,
     /// The id and address of each other broker of the cluster, as last known. If the list is not empty, this
     /// broker shares its records with other brokers. It must then not run as a single broker, whatever `--peers`
     /// says.
     #[serde(default)]
-    #[serde(rename = "others")]
     pub peers: Vec<(u64, String)>,
     /// Whether the logs of all partitions have been created in this directory. If so, a missing log means that data was
     /// lost.

@@ -130,16 +130,6 @@ impl Stats {
             "Sealed segments that the scrubber found corrupt",
             &self.scrub_corrupt,
         );
-        counter(
-            "clients_cut_off",
-            "Deprecated: use aklight_slow_clients_disconnected_total",
-            &self.slow_clients_disconnected,
-        );
-        counter(
-            "scrub_damaged_segments",
-            "Deprecated: use aklight_scrub_corrupt_segments_total",
-            &self.scrub_corrupt,
-        );
         registry.register(
             "scrub_last_pass_timestamp_seconds",
             "When the last scrub pass finished; 0 if not since the start",

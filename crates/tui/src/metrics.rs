@@ -135,7 +135,7 @@ impl MetricList {
             })
         };
         let rows = response["records"].as_array().into_iter().flatten().filter_map(row).collect();
-        let omitted = response["omitted"].as_u64().or(response["left_out"].as_u64());
+        let omitted = response["omitted"].as_u64();
         Self { rows, omitted: omitted.unwrap_or_default(), chart: None }
     }
 

@@ -131,7 +131,7 @@ fn sample_app() -> App {
 
 /// Returns the record in which a consumer describes itself.
 fn consumer(state: &str, mutes: &[Value]) -> Message {
-    let status = json!({ "state": state, "machines": 1, "containers": 3, "rules": 12,
+    let status = json!({ "state": state, "hosts": 1, "containers": 3, "rules": 12,
                        "channels": ["console", "webhook"], "mutes": mutes });
     record("consumers/c", 2, &status)
 }
@@ -370,7 +370,7 @@ fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> Value {
     let unfinished = waiting + delayed + in_flight;
     json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
             "oldest_ms": (unfinished > 0).then_some(NOW_MS - 245_000),
-            "counts": { "sent": unfinished + done, "waiting": waiting, "delayed": delayed, "in_hand": in_flight,
+            "counts": { "sent": unfinished + done, "ready": waiting, "delayed": delayed, "in_flight": in_flight,
                         "moving": 0, "done": done } })
 }
 
@@ -418,7 +418,7 @@ fn a_metric_is_searched_and_gets_a_rule() {
     let series = json!({ "metric": "wait_seconds", "value": 0.0123, "labels": { "town": "Ipoh" } });
     let records = json!([{ "topic": "metrics/shop/orders", "payload": 12345 },
                          { "topic": "metrics/series/a/b/wait_seconds/0123456789abcdef", "payload": series }]);
-    let listing = MetricList::new(&json!({ "records": records, "left_out": 3 }));
+    let listing = MetricList::new(&json!({ "records": records, "omitted": 3 }));
     app.on_response(BrokerResponse::Metrics(query.search, listing));
     let late = MetricList::new(&json!({}));
     app.on_response(BrokerResponse::Metrics("an earlier search".to_owned(), late));
@@ -443,8 +443,8 @@ fn a_metric_is_searched_and_gets_a_rule() {
 fn jobs_are_shown_with_their_server_or_without_one() {
     let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",
                       "format": "csv", "ends": [], "dir": "/" });
-    let status = json!({ "ts": 0, "job": job, "order": 0, "is_retrying": false, "state": "running", "runs": 7,
-                         "rows": 1200, "answer_ts": NOW_MS - 5_000, "output": [], "dead": 2, "retries": 3,
+    let status = json!({ "ts": 0, "job": job, "command_offset": 0, "is_retrying": false, "state": "running", "runs": 7,
+                         "rows": 1200, "result_ts": NOW_MS - 5_000, "output": [], "dead": 2, "retries": 3,
                          "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }],
                          "error": "no disk\u{1b}[2J" });
     let statuses = [message("jobs/status/words", &status), message("jobs/status/odd", &json!(1))];

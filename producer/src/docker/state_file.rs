@@ -6,7 +6,7 @@
 //! the engine forgets this, and when the container last exited, so that the next process can report an exit that it
 //! missed.
 //!
-//! The file is a JSON object with container ids as keys. It is in the spool directory, next to the records that
+//! The file is JSON, with a version and the containers. It is in the spool directory, next to the records that
 //! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the directory is not
 //! writable, there is no file, and the next process knows nothing about earlier containers.
 #![expect(clippy::disallowed_methods, reason = "saves the known containers for the next process")]
@@ -26,25 +26,25 @@ use super::details::ContainerDetails;
 /// The name of the file that stores the known containers. It is in the spool directory, next to the unsent records.
 pub(crate) const FILE_NAME: &str = "containers";
 
+/// The format version of the file. A producer refuses to start with a file of any other version.
+const VERSION: u32 = 2;
+
 /// What the producer stores on disk about a container, for use after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedContainer {
     pub(super) name: String,
     started_ms: Option<u64>,
-    #[serde(rename = "on_purpose")]
     stop_requested: Option<bool>,
-    /// When the container last exited, in Unix milliseconds, or 0 if it never did. `None` in files of earlier versions.
-    #[serde(default)]
-    finished_ms: Option<u64>,
-    /// The address of the container's engine. Empty in files of earlier versions.
-    #[serde(default)]
+    /// When the container last exited, in Unix milliseconds, or 0 if it never did.
+    finished_ms: u64,
+    /// The address of the container's engine.
     pub(super) engine: String,
 }
 
 impl SavedContainer {
     fn new(Container { details, engine, .. }: &Container) -> Self {
         let ContainerDetails { started_ms, stop_requested, .. } = *details;
-        let finished_ms = Some(details.finished_ms.unwrap_or(0));
+        let finished_ms = details.finished_ms.unwrap_or(0);
         Self {
             name: details.name.clone(),
             started_ms,
@@ -65,6 +65,19 @@ impl SavedContainer {
 /// The saved data of each container, by container id.
 type SavedContainers = BTreeMap<String, SavedContainer>;
 
+#[derive(Serialize, Deserialize)]
+struct FileContent {
+    version: u32,
+    containers: SavedContainers,
+}
+
+/// Whether the file is valid JSON of another format version. Invalid JSON counts as no file, because a crash of the
+/// host can leave it.
+pub(crate) fn has_other_version(path: &Path) -> bool {
+    let text = fs::read(path).unwrap_or_default();
+    serde_json::from_slice::<serde_json::Value>(&text).is_ok_and(|file| file["version"] != VERSION)
+}
+
 /// The file in which a producer stores the containers that it knows, for the next producer process.
 #[derive(Debug)]
 pub struct StateFile {
@@ -83,7 +96,8 @@ impl StateFile {
     pub fn open(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         let text = fs::read(&path).unwrap_or_default();
-        let previous = serde_json::from_slice::<SavedContainers>(&text).ok();
+        let previous =
+            serde_json::from_slice::<FileContent>(&text).ok().map(|file| file.containers);
         let modified = previous.as_ref().and_then(|_| fs::metadata(&path).ok()?.modified().ok());
         let saved_ms =
             modified.and_then(|it| Some(it.duration_since(UNIX_EPOCH).ok()?.as_millis()));
@@ -96,10 +110,7 @@ impl StateFile {
     pub(crate) fn has_missed_exit(&self, details: &ContainerDetails) -> bool {
         let Some(finished_ms) = details.finished_ms else { return false };
         match self.previous.get(&details.id) {
-            Some(SavedContainer { finished_ms: Some(saved_finished_ms), .. }) => {
-                *saved_finished_ms != finished_ms
-            }
-            Some(saved) => saved.started_ms != details.started_ms,
+            Some(saved) => saved.finished_ms != finished_ms,
             None => self.saved_ms.is_some_and(|ms| ms < u128::from(details.created_ms)),
         }
     }
@@ -145,8 +156,9 @@ impl StateFile {
     }
 
     fn replace(&self, saved: &SavedContainers) -> io::Result<()> {
+        let content = FileContent { version: VERSION, containers: saved.clone() };
         atomic_file::replace(&self.path, &self.path.with_extension("new"), |temp_path| {
-            fs::write(temp_path, serde_json::to_vec(saved)?)
+            fs::write(temp_path, serde_json::to_vec(&content)?)
         })
     }
 }

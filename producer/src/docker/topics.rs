@@ -10,11 +10,8 @@ use std::fmt::Write as _;
 use aklight_common::limits::TOPIC_BYTES_MAX;
 use aklight_common::metrics::Metric;
 
-/// Earlier releases put this prefix before topics. Names are still truncated to allow for it, so that no topic changes.
-pub const LONGEST_PREFIX: &str = "rollup/30d/";
-
 /// The length in bytes of a container's longest topic, not counting the producer's name and the container's name.
-const OVERHEAD_BYTES: usize = LONGEST_PREFIX.len() + "metrics/docker///throttling".len();
+const OVERHEAD_BYTES: usize = "metrics/docker///throttling".len();
 
 /// The number of id digits in a truncated container name. If a name is too long for a topic, it is
 /// truncated and the first digits of the container's id are appended.
@@ -104,7 +101,7 @@ mod tests {
         for producer in ["p".to_owned(), "p".repeat(128)] {
             for name in ["x".repeat(60), "x".repeat(400), "é".repeat(200)] {
                 let one = ContainerTopics::new(&producer, &name, "0123456789abcdef");
-                let longest = format!("{LONGEST_PREFIX}{}", one.metric(Metric::Throttling));
+                let longest = one.metric(Metric::Throttling);
                 check_topic(longest.as_bytes()).expect("a topic");
                 let other = ContainerTopics::new(&producer, &name, "f123456789abcdef");
                 assert_eq!(one == other, name.len() == 60);

@@ -35,7 +35,7 @@ use super::cgroup::unescape;
 use super::zfs::ZfsDataset;
 use super::{FsRoot, ReadError, percent};
 use crate::docker::filter::glob_matches;
-use crate::docker::topics::{LONGEST_PREFIX, encode_level};
+use crate::docker::topics::encode_level;
 use crate::sample::Sample;
 
 /// How often file systems are measured. They fill up slowly, and there may be many.
@@ -158,7 +158,7 @@ impl DiskConfig {
 
     fn topic(&self, point: &str) -> String {
         let Self { producer, .. } = self;
-        let overhead = LONGEST_PREFIX.len() + "metrics/docker//disk/fs/".len() + producer.len();
+        let overhead = "metrics/docker//disk/fs/".len() + producer.len();
         let id = format!("{:012x}", crc32c::crc32c(point.as_bytes()));
         format!("metrics/docker/{producer}/disk/fs/{}", encode_level(point, overhead, &id))
     }
@@ -521,7 +521,6 @@ mod tests {
         let disks = DiskConfig { producer: "p".repeat(128), host, filter: MountFilter::default() };
         assert!(disks.topic("/data").ends_with("p/disk/fs/%2Fdata"));
         let long = disks.topic(&"/long".repeat(100));
-        aklight_common::topic::check_topic(format!("{LONGEST_PREFIX}{long}").as_bytes())
-            .expect("a topic");
+        aklight_common::topic::check_topic(long.as_bytes()).expect("a topic");
     }
 }

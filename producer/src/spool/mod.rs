@@ -79,12 +79,24 @@ pub enum SpoolError {
     },
 }
 
-/// Whether a producer creates files of this name in its spool directory. The name `sequences` is included because
-/// earlier versions created such a file.
+/// Whether a producer creates files of this name in its spool directory.
 pub(crate) fn is_spool_file(name: &str) -> bool {
     let is_segment = |extension: &str| matches!(extension, EXTENSION | "damaged");
-    matches!(name, LOCK_FILE | state_file::FILE_NAME | "sequences")
+    matches!(name, LOCK_FILE | state_file::FILE_NAME)
         || name.rsplit('.').next().is_some_and(is_segment)
+}
+
+/// Returns a file in `dir` that has the format of another version of AKLight. A directory that cannot be read has none;
+/// [`Spool::open`] reports it.
+pub(crate) fn find_other_format(dir: &Path) -> Option<PathBuf> {
+    let mut paths = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
+    paths.find(|path| {
+        if path.ends_with(state_file::FILE_NAME) {
+            return state_file::has_other_version(path);
+        }
+        path.extension().is_some_and(|extension| extension == EXTENSION)
+            && parse_producer_id(path).is_none()
+    })
 }
 
 /// The directory on disk with the samples that no broker has stored yet.
@@ -121,12 +133,11 @@ pub(crate) struct EvictedSegment {
 }
 
 impl Spool {
-    /// Opens or creates the directory and finds the segments that an earlier process left. A segment's file name
-    /// includes the producer id of its records. Files of release 0.1 lack that id, so `legacy_id` is used for them.
+    /// Opens or creates the directory and finds the segments that an earlier process left.
     ///
     /// # Errors
     /// When another process uses the directory, or the directory cannot be used.
-    pub fn open(dir: &Path, bytes_max: u64, legacy_id: &str) -> Result<Self, SpoolError> {
+    pub fn open(dir: &Path, bytes_max: u64) -> Result<Self, SpoolError> {
         let unusable = |source| SpoolError::Unusable { dir: dir.to_owned(), source };
         fs::create_dir_all(dir).map_err(unusable)?;
         let lock = File::create(dir.join(LOCK_FILE)).map_err(unusable)?;
@@ -140,16 +151,16 @@ impl Spool {
             evicted: Vec::new(),
             _lock: lock,
         };
-        spool.recover_segments(&legacy_id.into()).map_err(unusable)?;
+        spool.recover_segments().map_err(unusable)?;
         Ok(spool)
     }
 
-    fn recover_segments(&mut self, legacy_id: &Arc<str>) -> io::Result<()> {
+    fn recover_segments(&mut self) -> io::Result<()> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == EXTENSION)
-                && let Some(segment) = recover_segment(path, legacy_id)?
+                && let Some(segment) = recover_segment(path)?
             {
                 found.push(segment);
             }
@@ -365,8 +376,8 @@ fn parse_producer_id(path: &Path) -> Option<Arc<str>> {
 }
 
 /// Reads a segment that an earlier process left. Returns `None` if it contains no record that can be sent.
-fn recover_segment(path: PathBuf, legacy_id: &Arc<str>) -> io::Result<Option<Segment>> {
-    let producer_id = parse_producer_id(&path).unwrap_or_else(|| legacy_id.clone());
+fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
+    let Some(producer_id) = parse_producer_id(&path) else { return Ok(None) };
     let content = segment::read(&path, &producer_id)?;
     if content.corrupt_bytes > 0 {
         warn!(

@@ -3,7 +3,7 @@
 use super::*;
 
 fn open(dir: &tempfile::TempDir) -> Spool {
-    Spool::open(dir.path(), SPOOL_BYTES_MIN, "p").expect("opened")
+    Spool::open(dir.path(), SPOOL_BYTES_MIN).expect("opened")
 }
 
 fn append(spool: &mut Spool, sequences: impl IntoIterator<Item = u64>) -> u64 {
@@ -109,7 +109,7 @@ fn in_flight_records_are_loaded_only_after_a_restart() {
 fn the_directory_is_locked_by_one_process() {
     let dir = tempfile::tempdir().expect("a directory");
     let _first = open(&dir);
-    let error = Spool::open(dir.path(), SPOOL_BYTES_MIN, "p").expect_err("locked");
+    let error = Spool::open(dir.path(), SPOOL_BYTES_MIN).expect_err("locked");
     assert!(matches!(error, SpoolError::Locked(_)), "{error}");
 }
 
@@ -118,7 +118,7 @@ fn an_unusable_directory_is_named_in_the_error() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
     fs::write(&file, "").expect("written");
-    let error = Spool::open(&file.join("spool"), SPOOL_BYTES_MIN, "p").expect_err("no directory");
+    let error = Spool::open(&file.join("spool"), SPOOL_BYTES_MIN).expect_err("no directory");
     assert!(matches!(&error, SpoolError::Unusable { .. }), "{error}");
     assert!(error.to_string().contains("file/spool"), "{error}");
 }
@@ -130,14 +130,14 @@ fn a_torn_tail_is_skipped_and_a_corrupt_file_is_renamed() {
     let path = dir.path().join(file_name(1, "p.1"));
     let bytes = fs::read(&path).expect("read");
     fs::write(&path, &bytes[..bytes.len() - 1]).expect("truncated");
-    fs::write(dir.path().join("00000000000000000009.spool"), "garbage!").expect("written");
+    fs::write(dir.path().join("00000000000000000009.p.1.spool"), "garbage!").expect("written");
     let mut spool = open(&dir);
     assert_eq!(load_all(&mut spool), [1, 2]);
-    assert!(dir.path().join("00000000000000000009.damaged").exists());
+    assert!(dir.path().join("00000000000000000009.p.1.damaged").exists());
 }
 
 #[test]
-fn segments_keep_their_producer_id_and_legacy_ones_use_the_producer_name() {
+fn segments_keep_their_producer_id() {
     let dir = tempfile::tempdir().expect("a directory");
     let record_from = |producer_id: &str, sequence| OutgoingRecord {
         producer_id: producer_id.into(),
@@ -147,8 +147,6 @@ fn segments_keep_their_producer_id_and_legacy_ones_use_the_producer_name() {
     for (producer_id, sequence) in [("p.1", 1), ("p.1", 2), ("p.2", 3), ("p.3", 4)] {
         spool.append(&record_from(producer_id, sequence)).expect("written");
     }
-    let before = dir.path().join(format!("{:020}.{EXTENSION}", 1));
-    fs::rename(dir.path().join(file_name(1, "p.1")), before).expect("renamed");
     drop(spool);
     let mut spool = open(&dir);
     spool.reassign_producer_id("p.2", &"p.9".into());
@@ -158,6 +156,6 @@ fn segments_keep_their_producer_id_and_legacy_ones_use_the_producer_name() {
         .flatten()
         .map(|record| (record.producer_id.to_string(), record.sequence))
         .collect();
-    let expect = [("p", 1), ("p", 2), ("p.9", 3), ("p.3", 4)];
+    let expect = [("p.1", 1), ("p.1", 2), ("p.9", 3), ("p.3", 4)];
     assert_eq!(loaded, expect.map(|(producer_id, sequence)| (producer_id.to_owned(), sequence)));
 }

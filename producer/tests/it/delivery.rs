@@ -291,7 +291,7 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
 fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     const SPOOLED: usize = 20_000;
     let dir = tempfile::tempdir().expect("a directory");
-    write_legacy_spool(dir.path(), SPOOLED);
+    write_spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start_ordered();
     for limit in [5_000, 12_000] {
         let mut producer = ProducerProcess::start(&broker.name(), dir.path());
@@ -309,9 +309,9 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     check_spooled(&broker, SPOOLED);
 }
 
-/// Fills a spool directory in the format of earlier releases, whose file names contain no producer id.
-fn write_legacy_spool(dir: &Path, records: usize) {
-    let mut spool = Spool::open(dir, 64 << 20, "p1").expect("a spool");
+/// Fills a spool directory with records of the producer id `p1`.
+fn write_spool(dir: &Path, records: usize) {
+    let mut spool = Spool::open(dir, 64 << 20).expect("a spool");
     for n in 1..=records as u64 {
         let record = OutgoingRecord {
             producer_id: "p1".into(),
@@ -323,20 +323,32 @@ fn write_legacy_spool(dir: &Path, records: usize) {
         };
         spool.append(&record).expect("written");
     }
-    drop(spool);
-    for file in std::fs::read_dir(dir).expect("listed") {
-        let path = file.expect("a file").path();
-        let name = path.file_name().and_then(|name| name.to_str()).expect("text");
-        std::fs::rename(&path, dir.join(name.replace(".p1.", "."))).expect("renamed");
-    }
 }
 
-/// Checks that the records that [`write_legacy_spool`] wrote have arrived, once and in order.
+/// Checks that the records that [`write_spool`] wrote have arrived, once and in order.
 fn check_spooled(broker: &FakeBroker, records: usize) {
     let cpu = broker.records_of("cpu");
     let spooled: Vec<u64> =
         cpu.iter().map(StoredRecord::ts).take_while(|ts| *ts <= 20_000).collect();
     assert_eq!(spooled, (1..=records as u64).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_spool_of_another_version_is_refused_and_left_unchanged() {
+    let containers = r#"{"aaaa":{"name":"web","started_ms":1,"on_purpose":true}}"#;
+    for (name, content) in [("00000000000000000001.spool", "AKSPOOL1"), ("containers", containers)]
+    {
+        let (dir, broker) = dir_and_broker();
+        let path = dir.path().join(name);
+        std::fs::write(&path, content).expect("written");
+
+        let mut producer = ProducerProcess::start(&broker.name(), dir.path());
+
+        assert_eq!(producer.wait().code(), Some(1));
+        let error = format!("{name} was written by another version");
+        wait_until(&error, || producer.log().contains(&error));
+        assert_eq!(std::fs::read_to_string(&path).expect("read"), content);
+    }
 }
 
 #[test]
@@ -366,7 +378,7 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
         .map(|name| {
             let dir = dir.path().join(name);
             std::fs::create_dir(&dir).expect("made");
-            write_legacy_spool(&dir, SPOOLED);
+            write_spool(&dir, SPOOLED);
             ProducerProcess::start(&broker.name(), &dir)
         })
         .collect();
@@ -384,7 +396,7 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
 fn records_rejected_for_a_duplicate_id_are_resent_under_a_new_one() {
     const SPOOLED: usize = 5_000;
     let dir = tempfile::tempdir().expect("a directory");
-    write_legacy_spool(dir.path(), SPOOLED);
+    write_spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start_ordered();
     broker.lock().highest.insert("p1".to_owned(), u64::MAX);
     let producer = ProducerProcess::start(&broker.name(), dir.path());

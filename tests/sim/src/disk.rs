@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
 
 use crate::injected_bugs::{
-    InjectedBug, has_take, with_skipped_compaction, without_aborted_offsets,
+    InjectedBug, has_assign, with_skipped_compaction, without_aborted_offsets,
 };
 use crate::rng::SimRng;
 use crate::trace::Trace;
@@ -138,8 +138,8 @@ impl SimDisk {
 
     fn file(&self, path: &Path, inner: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         let (disk, path) = (self.clone(), path.to_owned());
-        let (is_sync_deferred, has_take) = Default::default();
-        Arc::new(SimFile { disk, path, inner, is_sync_deferred, has_take })
+        let (is_sync_deferred, has_assign) = Default::default();
+        Arc::new(SimFile { disk, path, inner, is_sync_deferred, has_assign })
     }
 }
 
@@ -197,8 +197,8 @@ struct SimFile {
     /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
     /// the next write to the file.
     is_sync_deferred: AtomicBool,
-    /// Whether a queue's `take` record was written since the last sync. Set only for `delivery-before-sync`.
-    has_take: AtomicBool,
+    /// Whether a queue's `assign` record was written since the last sync. Set only for `delivery-before-sync`.
+    has_assign: AtomicBool,
 }
 
 impl SimFile {
@@ -217,8 +217,8 @@ impl SimFile {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
         let ack_before_sync = self.disk.bug == Some(InjectedBug::AckBeforeSync);
         let delivery_before_sync = self.disk.bug == Some(InjectedBug::DeliveryBeforeSync);
-        let has_take = self.has_take.load(Ordering::Relaxed);
-        (is_segment && (ack_before_sync || has_take))
+        let has_assign = self.has_assign.load(Ordering::Relaxed);
+        (is_segment && (ack_before_sync || has_assign))
             || (self.has_name("committed") && (ack_before_sync || delivery_before_sync))
     }
 }
@@ -237,12 +237,12 @@ impl DiskFile for SimFile {
         self.disk.record("write", &self.path, [at, u64::from(digest)]);
         if self.is_sync_deferred.swap(false, Ordering::Relaxed) {
             self.inner.sync()?;
-            self.has_take.store(false, Ordering::Relaxed);
+            self.has_assign.store(false, Ordering::Relaxed);
         }
         if self.disk.bug == Some(InjectedBug::DeliveryBeforeSync)
-            && parts.iter().any(|part| has_take(part))
+            && parts.iter().any(|part| has_assign(part))
         {
-            self.has_take.store(true, Ordering::Relaxed);
+            self.has_assign.store(true, Ordering::Relaxed);
         }
         self.inner.write_at(parts, at)
     }

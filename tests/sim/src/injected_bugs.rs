@@ -16,8 +16,8 @@ use clap::ValueEnum;
 /// A digit follows the prefix.
 const MOVE_PRODUCER_PREFIX: &[u8] = b"$queue.";
 
-/// The beginning of the state records `take` and `take_new` (`crates/queue/src/event.rs`).
-const TAKE_PREFIX: &[u8] = b"{\"take";
+/// The beginnings of the state records `assign` and `assign_new` (`crates/queue/src/event.rs`).
+const ASSIGN_PREFIXES: [&[u8]; 2] = [br#"{"assign":{"messages""#, br#"{"assign_new""#];
 
 /// A part of the error with which a leader refuses records whose topic has moved
 /// (`crates/store/src/partition/admission.rs`).
@@ -77,10 +77,10 @@ pub fn without_last_commit(query: &[u8]) -> Option<Bytes> {
     Some(bytes.into())
 }
 
-/// Whether these bytes of a log contain a `take` record, which assigns messages of a queue to a worker.
+/// Whether these bytes of a log contain an `assign` record, which assigns messages of a queue to a worker.
 #[must_use]
-pub fn has_take(bytes: &[u8]) -> bool {
-    find_end(bytes, TAKE_PREFIX).is_some()
+pub fn has_assign(bytes: &[u8]) -> bool {
+    ASSIGN_PREFIXES.iter().any(|prefix| find_end(bytes, prefix).is_some())
 }
 
 /// Copies a batch that one broker forwards to another, and changes the producer id of the messages that move between
@@ -120,7 +120,7 @@ pub enum InjectedBug {
     StaleHighWatermark,
     /// Brokers delete records that are older than a second, although they must keep them for a day.
     EarlyRetention,
-    /// The disk postpones the sync of a write that holds a queue's `take` record, as with `ack-before-sync`. So a
+    /// The disk postpones the sync of a write that holds a queue's `assign` record, as with `ack-before-sync`. So a
     /// worker gets a message before the record of this delivery is durable.
     DeliveryBeforeSync,
     /// The monotonic clock of a broker jumps ahead when the broker begins to lead a partition. So the visibility

@@ -31,7 +31,6 @@ pub struct RoundResult {
     /// How long the round took, including the time to start the server and fill it.
     pub seconds: f64,
     /// The measured figures; empty if the round failed.
-    #[serde(rename = "measures")]
     pub measurements: Vec<Measurement>,
     pub error: Option<String>,
 }

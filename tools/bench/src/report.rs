@@ -27,7 +27,6 @@ use crate::tail_latency::TailResults;
 /// All results of a run, stored for later comparisons.
 #[derive(Serialize)]
 struct RawResults<'a> {
-    #[serde(rename = "machine")]
     host: &'a HostInfo,
     sizes: &'a WorkloadSizes,
     systems: Vec<SystemInfo>,
@@ -39,7 +38,6 @@ struct RawResults<'a> {
 #[derive(Serialize)]
 struct SystemInfo {
     name: &'static str,
-    #[serde(rename = "about")]
     description: &'static str,
     // `None` if the system's program is not on this host.
     version: Option<String>,

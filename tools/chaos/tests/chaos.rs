@@ -61,7 +61,7 @@ fn a_run_with_faults_loses_no_data_and_cleans_up() {
 fn sigint_ends_the_faults_verifies_and_cleans_up() {
     let parent = tempfile::tempdir().expect("a directory");
     let dir = parent.path().join("chaos");
-    let mut chaos = start_chaos(&dir, "3600s", &[]);
+    let mut chaos = start_chaos(&dir, "1h", &[]);
     // `aklight-chaos` prints the broker's name when it injects a fault. The test waits for this name, so
     // that SIGINT arrives during the first fault.
     chaos.wait_for(&["starting the load"]);
@@ -77,7 +77,7 @@ fn sigint_ends_the_faults_verifies_and_cleans_up() {
 #[test]
 fn brokers_exit_when_the_chaos_process_is_killed() {
     let parent = tempfile::tempdir().expect("a directory");
-    let mut chaos = start_chaos(&parent.path().join("chaos"), "3600s", &[]);
+    let mut chaos = start_chaos(&parent.path().join("chaos"), "1h", &[]);
     chaos.wait_for(&["starting the load"]);
     let broker = children(chaos.child.id())[0].0;
     chaos.signal(Signal::SIGKILL);

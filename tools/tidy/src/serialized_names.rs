@@ -3,7 +3,7 @@
 //! Renaming a field or a variant still compiles, and with `#[serde(default)]` the stored value is then dropped without
 //! an error. This check describes every type that derives `Serialize` or `Deserialize` in one line, and compares the
 //! lines with a snapshot. A line has the serialized names in their order, on which postcard depends, and no Rust name.
-//! So it does not change if a field is renamed with `#[serde(rename = "old")]`.
+//! A changed line of a stored type means that the version of its format must be raised.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -159,8 +159,8 @@ fn serialized_names_match_the_snapshot() {
     changes.extend(formats.iter().map(|(line, origin)| format!("+ {line}    <- {origin}")));
     assert!(
         changes.is_empty(),
-        "serialized names differ from {SNAPSHOT}:\n{}\nKeep an old name with #[serde(rename = \"old\")]. If stored \
-         data and older programs can handle the change, run this test with UPDATE_SNAPSHOTS=1.",
+        "serialized names differ from {SNAPSHOT}:\n{}\nIf such a type is stored, or sent between brokers, \
+         raise the version of its format (docs/internals/formats.md). Then run this test with UPDATE_SNAPSHOTS=1.",
         changes.join("\n")
     );
 }

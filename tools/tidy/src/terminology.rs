@@ -43,7 +43,7 @@ fn names_and_texts_use_standard_terms() {
             continue;
         }
         for (line, number) in std::iter::once(&*file.path).chain(file.text.lines()).zip(0..) {
-            // Quoted text and attributes are skipped, because stored and transmitted names keep their old words.
+            // Quoted text and attributes are skipped, because they hold test data and the names of other systems.
             if line.starts_with("#[") {
                 continue;
             }

@@ -85,7 +85,7 @@ fn no_kafka_request_is_served_without_a_login() {
 #[test]
 fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
-    let deleted = server.key(r#"{"id": "gone", "rights": ["admin"]}"#);
+    let deleted = server.key(r#"{"id": "gone", "permissions": ["admin"]}"#);
     server.http("DELETE", "/auth/keys/gone", "");
     let secrets = read_secrets(server.dir.path());
     let tokens = invalid_tokens(&secrets).map(|(_, token)| token);
@@ -137,7 +137,7 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
 #[test]
 fn only_a_writer_creates_a_kafka_topic_and_only_within_its_quota() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
-    let key = server.key(r#"{"id": "shop", "rights": ["read shop/#", "write shop/own/#"]}"#);
+    let key = server.key(r#"{"id": "shop", "permissions": ["read shop/#", "write shop/own/#"]}"#);
     let (mut kafka, _) = log_in(server.kafka, &key);
     assert_eq!((kafka.metadata(1, "shop.a").0, kafka.create("shop.a", 1, &[])), (3, 29));
     assert_eq!(kafka.metadata(1, "other").0, 29);
@@ -166,12 +166,12 @@ fn a_delayed_will_is_authorized_when_it_is_published() {
     admin.subscribe("wills/#", 0);
     let ids = ["deleted", "limited", "valid"];
     let clients = ids.map(|id| {
-        let key = server.key(&format!(r#"{{"id": "{id}", "rights": ["write wills/#"]}}"#));
+        let key = server.key(&format!(r#"{{"id": "{id}", "permissions": ["write wills/#"]}}"#));
         let will = Some(&*format!("wills/{id}"));
         let (properties, will_properties, key) = (PERSISTENT, WILL_DELAY_1S, Some(&*key));
         server.mqtt_client(ConnectOptions { id, properties, will, will_properties, key })
     });
-    server.http("PATCH", "/auth/keys/limited", r#"{"rights": ["write other"]}"#);
+    server.http("PATCH", "/auth/keys/limited", r#"{"permissions": ["write other"]}"#);
     server.http("DELETE", "/auth/keys/deleted", "");
     drop(clients);
     let is_done = |id| {
@@ -211,7 +211,7 @@ fn no_port_executes_the_body_of_an_http_request() {
 fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
     const NOT_AUTHORIZED: u8 = 0x87;
     let server = KafkaMqttBroker::start(&["--require-auth"]);
-    let key = server.key(r#"{"id": "oncall", "rights": ["write actions/alerts"]}"#);
+    let key = server.key(r#"{"id": "oncall", "permissions": ["write actions/alerts"]}"#);
     let options = with_key(&key);
     let action = r##"{"action":"test","rule":"+","match":"#","by":"ada"}"##;
     server.mqtt_client(options).publish(0, "actions/alerts", action);

@@ -366,7 +366,7 @@ fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
 fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
-    let key = server.key(r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
+    let key = server.key(r#"{"id": "lamp", "permissions": ["write own/#", "read shown/#"]}"#);
     let lamp = ConnectOptions { id: "same", ..with_key(&key) };
     for (options, reason) in [
         (ConnectOptions::default(), 0x87),
@@ -402,12 +402,12 @@ fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
 #[test]
 fn a_session_continues_without_permission_for_its_shared_subscription() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
-    let key = server.key(r#"{"id": "lamp", "rights": ["read a", "read b", "write b"]}"#);
+    let key = server.key(r#"{"id": "lamp", "permissions": ["read a", "read b", "write b"]}"#);
     let options = ConnectOptions { key: Some(&key), ..session("c", PERSISTENT) };
     let mut client = server.mqtt_client(options);
     assert_eq!([client.subscribe("$share/g/a", 1), client.subscribe("b", 1)], [1, 1]);
     client.disconnect();
-    server.http("PATCH", "/auth/keys/lamp", r#"{"rights": ["read b", "write b"]}"#);
+    server.http("PATCH", "/auth/keys/lamp", r#"{"permissions": ["read b", "write b"]}"#);
     let mut client = server.mqtt_client(options);
     client.publish(0, "b", "1");
     assert_eq!(client.receive(), "b=1");
@@ -417,7 +417,7 @@ fn a_session_continues_without_permission_for_its_shared_subscription() {
 fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
-        .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 5}}"#);
+        .key(r#"{"id": "lamp", "permissions": ["write a"], "limits": {"requests_per_second": 5}}"#);
     let options = ConnectOptions { id: "c", ..with_key(&key) };
     let mut client = server.mqtt_client(options);
     // The long message makes the broker read thousands of the short ones at once.
@@ -429,8 +429,9 @@ fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
 #[test]
 fn the_last_packets_of_a_throttled_client_are_processed_on_takeover() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
-    let key = server
-        .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 50}}"#);
+    let key = server.key(
+        r#"{"id": "lamp", "permissions": ["write a"], "limits": {"requests_per_second": 50}}"#,
+    );
     let mut reader = server.mqtt_client(with_key(&server.root()));
     reader.subscribe("a", 0);
     let options = ConnectOptions { id: "c", will: Some("a"), ..with_key(&key) };

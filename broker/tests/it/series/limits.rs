@@ -21,7 +21,7 @@ impl QueryFixture {
     fn start() -> Self {
         let (dir, broker) = start_broker(&["--require-auth"]);
         let root = root_key(dir.path());
-        let account = r#"{"id": "viewer", "rights": ["read nothing"]}"#;
+        let account = r#"{"id": "viewer", "permissions": ["read nothing"]}"#;
         let viewer = create_key(broker.http, &root, account);
         Self { broker, root, viewer, _dir: dir }
     }

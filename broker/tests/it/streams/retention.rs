@@ -31,7 +31,7 @@ fn a_flood_deletes_only_its_own_records() {
     let flags = [&SMALL_SEGMENTS[..], &["--retention-size=2MiB", "--require-auth"]].concat();
     let server = KafkaMqttBroker::start(&flags);
     let (root, flood_key) =
-        (server.root(), server.key(r#"{"id": "flood", "rights": ["write logs/debug"]}"#));
+        (server.root(), server.key(r#"{"id": "flood", "permissions": ["write logs/debug"]}"#));
     let ledger = json!({"name": "ledger", "topics": ["ledger/#"], "settings": {"retention_ms": 0}});
     for stream in [ledger, json!({"name": "devices", "topics": ["devices/#"]})] {
         server.http("POST", "/streams", &stream.to_string());

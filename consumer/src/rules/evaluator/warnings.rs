@@ -33,7 +33,6 @@ pub struct RuleWarning {
     /// A sentence that names the rule and says what to do.
     pub text: String,
     /// Whether the rule is certainly wrong. Otherwise its source may be idle, or only some topics lack the field.
-    #[serde(rename = "error")]
     pub is_error: bool,
 }
 

@@ -68,7 +68,10 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
         let last = |topic: &str| records.iter().rfind(|record| record["topic"] == topic);
         assert_eq!(last(WEB).expect("its end")["state"], "ok");
         let renamed = last(SHOP).expect("its new topic");
-        assert_eq!((&renamed["state"], &renamed["told"]), (&"firing".into(), &true.into()));
+        assert_eq!(
+            (&renamed["state"], &renamed["firing_notified"]),
+            (&"firing".into(), &true.into())
+        );
         assert_eq!(renamed["acknowledged_by"], "anna");
         harness.assert_line_count(1);
         // When the renamed container's alert ends, users are notified as for any other alert.

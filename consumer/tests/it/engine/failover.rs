@@ -12,7 +12,7 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     let removal = info(absent).replace("\"value\":1", "\"value\":0");
     let firing_record = |topic: &str| {
         let record = format!(
-            "{{\"ts\":1,\"state\":\"firing\",\"rule\":\"silent\",\"topic\":\"{topic}\",\"consumer\":\"c1\"}}"
+            "{{\"ts\":1,\"state\":\"firing\",\"firing_notified\":true,\"rule\":\"silent\",\"topic\":\"{topic}\",\"consumer\":\"c1\"}}"
         );
         message(&format!("alerts/silent/{topic}"), &record)
     };
@@ -282,23 +282,17 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
     }
     first.engine.commit(NOW_MS + 1);
     let stored = first.take_records();
-    // The records of the previous release have only the old names, and those of the next one only the new names.
-    for removed in [&[][..], &["firing_notified", "notified_via"], &["told", "told_by"]] {
-        let mut alerts = stored.alerts.clone();
-        for alert in &mut alerts {
-            let mut record: serde_json::Map<_, _> =
-                serde_json::from_slice(&alert.payload).expect("JSON");
-            record.retain(|name, _| !removed.contains(&name.as_str()));
-            alert.payload = serde_json::to_vec(&record).expect("JSON").into();
-        }
-        let deliveries = stored.deliveries.clone();
-        let predecessor = PredecessorState { alerts, deliveries, ..PredecessorState::default() };
-        let mut second = TestEngine::new(EMAIL_RULE);
-        second.take_over(&predecessor, NOW_MS + 30_000);
-        assert_eq!(second.take_whatsapp_kinds(), []);
-        second.feed_at(CPU, NOW_MS + 40_000, 10.0);
-        assert_eq!(second.take_whatsapp_kinds(), [ChangeKind::Resolved]);
-    }
+    let predecessor = PredecessorState {
+        alerts: stored.alerts,
+        deliveries: stored.deliveries,
+        ..PredecessorState::default()
+    };
+
+    let mut second = TestEngine::new(EMAIL_RULE);
+    second.take_over(&predecessor, NOW_MS + 30_000);
+    assert_eq!(second.take_whatsapp_kinds(), []);
+    second.feed_at(CPU, NOW_MS + 40_000, 10.0);
+    assert_eq!(second.take_whatsapp_kinds(), [ChangeKind::Resolved]);
 }
 
 #[test]

@@ -195,6 +195,27 @@ async fn invalid_settings_and_a_restart() {
     until("the file is removed", || saved().is_err()).await;
 }
 
+/// The watchdog reports that the state file is refused, and neither file is changed.
+async fn files_of_another_version() {
+    let fixture = WatchdogFixture::new().await;
+    let files = [
+        ("offsets/c1.offsets", "AKLIGHT-CONSUMER|2\nconsumer|c1\nend|edited\n"),
+        ("offsets/c1.offsets.watchdog", r#"{"firing":null,"pending":[],"last_id":1}"#),
+    ];
+    std::fs::create_dir(fixture.path("offsets")).unwrap();
+    for (name, content) in files {
+        std::fs::write(fixture.path(name), content).unwrap();
+    }
+
+    let consumer = fixture.start();
+    fixture.until_firing("another version").await;
+    until("the watchdog's error", || consumer.log().contains("does not save its state")).await;
+
+    for (name, content) in files {
+        assert_eq!(std::fs::read_to_string(fixture.path(name)).unwrap(), content);
+    }
+}
+
 /// The webhook refuses requests until the incident is over.
 async fn unreachable_channel() {
     let fixture = WatchdogFixture::new().await;
@@ -263,6 +284,7 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
         blocked_main_loop().boxed_local(),
         one_full_partition().boxed_local(),
         unwritable_state().boxed_local(),
+        files_of_another_version().boxed_local(),
         invalid_settings_and_a_restart().boxed_local(),
         unreachable_channel().boxed_local(),
         idle_system().boxed_local(),

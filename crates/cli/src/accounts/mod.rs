@@ -116,8 +116,7 @@ impl PermissionArgs {
         let mut fields = json!({ "limits": limits });
         let permissions = [&self.role[..], &self.permission, &self.host].concat();
         if !permissions.is_empty() {
-            // Brokers of the previous release reject the new name, `permissions`.
-            fields["rights"] = permissions.into();
+            fields["permissions"] = permissions.into();
         }
         fields
     }
@@ -198,8 +197,7 @@ async fn remove(
 }
 
 fn format_permissions(account: &Value) -> String {
-    let permissions = account.get("permissions").unwrap_or(&account["rights"]);
-    join_or_dash(elements(permissions).iter().map(printable_str))
+    join_or_dash(elements(&account["permissions"]).iter().map(printable_str))
 }
 
 fn join_or_dash(parts: impl Iterator<Item = String>) -> String {

@@ -184,11 +184,11 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let CreateArgs { name, visibility_timeout, delay, ttl, attempts, dead_letter_queue } = args;
     let fields = [
         ("name", Some(json!(name.queue))),
-        ("hold_ms", visibility_timeout.map(Value::from)),
+        ("visibility_timeout_ms", visibility_timeout.map(Value::from)),
         ("delay_ms", delay.map(Value::from)),
         ("ttl_ms", ttl.map(Value::from)),
-        ("attempts", attempts.map(|n| json!((n > 0).then_some(n)))),
-        ("dead", dead_letter_queue.as_ref().map(|queue| json!(queue))),
+        ("max_attempts", attempts.map(|n| json!((n > 0).then_some(n)))),
+        ("dead_letter_queue", dead_letter_queue.as_ref().map(|queue| json!(queue))),
     ];
     let fields: Map<_, _> =
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();

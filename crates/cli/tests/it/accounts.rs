@@ -167,7 +167,7 @@ fn keys_are_added_changed_renewed_and_removed() {
 
     let changed = server.json(&["keys", "set", "shop", "--requests-per-second=100"]);
     assert_eq!(changed["limits"], json!({ "connections": 5, "requests_per_second": 100 }));
-    assert_eq!(changed["rights"], json!(["write shop/#"]));
+    assert_eq!(changed["permissions"], json!(["write shop/#"]));
     let changed =
         server.json(&["keys", "set", "shop", "--permission=write other/#", "--connections=0"]);
     assert_eq!(changed["limits"], json!({ "requests_per_second": 100 }));
@@ -213,7 +213,7 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
     server.with_input(&["users", "password", "bob"], "second password");
     assert_eq!(server.log_in("bob", "first password"), 401);
     assert_eq!(server.log_in("bob", "second password"), 200);
-    assert_eq!(server.json(&["users", "list"])[1]["rights"], json!(["viewer"]));
+    assert_eq!(server.json(&["users", "list"])[1]["permissions"], json!(["viewer"]));
     server.stdout(&["users", "remove", "bob"]);
     assert_eq!(server.log_in("bob", "second password"), 401);
 }

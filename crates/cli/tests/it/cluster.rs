@@ -76,9 +76,9 @@ fn view(leader: Option<u64>, term: u64) -> Value {
                 "http": format!("broker{id}:7070"), "state": state, "voter": true, "fault": null })
     };
     let replicas: Vec<_> =
-        (1..=3).map(|id| json!({ "broker": id, "last": 90 + id, "behind": 3 - id })).collect();
+        (1..=3).map(|id| json!({ "broker": id, "last": 90 + id, "lag": 3 - id })).collect();
     json!({
-        "cluster": "c-1", "answered_by": 1, "version": "0.1.0",
+        "cluster": "c-1", "reported_by": 1, "version": "0.1.0",
         "brokers": [broker(1), broker(2), broker(3)],
         "groups": [{ "group": "metadata", "leader": leader, "term": term, "voters": [1, 2, 3],
                      "learners": [], "committed": 93, "start": 0, "end": 0, "replicas": replicas }],

@@ -129,7 +129,8 @@ impl SecuredBroker {
     }
 
     fn add_key(&self, id: &str, permissions: &[&str]) {
-        let key = self.change_key(Method::POST, "", &json!({ "id": id, "rights": permissions }));
+        let key =
+            self.change_key(Method::POST, "", &json!({ "id": id, "permissions": permissions }));
         self.write(&format!("{id}.key"), &key);
     }
 
@@ -227,7 +228,11 @@ fn services_wait_for_a_missing_permission() {
         ("watch", [&others[..], &["viewer"]].concat()),
     ] {
         fixture.wait_until_logged(id, "cannot log in: the broker responds with forbidden");
-        fixture.change_key(Method::PATCH, &format!("/{id}"), &json!({ "rights": permissions }));
+        fixture.change_key(
+            Method::PATCH,
+            &format!("/{id}"),
+            &json!({ "permissions": permissions }),
+        );
     }
     fixture.wait_until_stored("alerts/any/#");
     let log = fixture.log("web1");

@@ -90,7 +90,7 @@ fn a_message_that_keeps_failing_becomes_a_dead_letter_with_its_last_stderr_line(
     let broker = start_with_jobs(&[&"x".repeat(100_000)]);
     let script = "yes noise | head -n 20000 >&2; echo \"no disk $AKLIGHT_ATTEMPT\" >&2; exit 3";
     let _worker = broker.work(&["--backoff=10ms"], script);
-    broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs.dead",state="waiting"} 1"#);
+    broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs.dead",state="ready"} 1"#);
     let dead = broker.cli(&["fetch", "$queue/jobs.dead", "--output=json"]);
     assert!(dead.contains(r#"["$reason","no disk 5"]"#), "{}", dead.replace('x', ""));
 }
@@ -108,7 +108,7 @@ fn the_breaker_opens_and_closes_and_is_reported() {
     let mut broken = broker.work(&[&named, "--backoff=1h", "--breaker-pause=1h"], "false");
     breaker(&name, "open");
     broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="delayed"} 5"#);
-    broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="waiting"} 3"#);
+    broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="ready"} 3"#);
     let flags = [&named, "--backoff=0s", "--breaker-failures=1", "--breaker-pause=100ms"];
     let _healthy = broker.work(&flags, "[ -e failed ] || { touch failed; exit 1; }");
     broker.wait_for_done(3);
@@ -133,10 +133,10 @@ fn a_command_that_cannot_be_started_costs_one_attempt_at_most() {
     let script = broker.path("script");
     fs::write(&script, "#!/no/such/shell\n").expect("written");
     fails("./script", "chmod +x");
-    assert_eq!(broker.queue_events().matches("\"take").count(), 0);
+    assert_eq!(broker.queue_events().matches("\"assign").count(), 0);
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).expect("changed");
     fails("./script", "#! line");
-    assert_eq!(broker.queue_events().matches("\"take").count(), 1);
+    assert_eq!(broker.queue_events().matches("\"assign").count(), 1);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn after_one_signal_the_running_commands_finish() {
     broker.touch("go");
     assert_eq!(worker.wait().code(), Some(0));
     broker.wait_for_done(2);
-    broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="waiting"} 1"#);
+    broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="ready"} 1"#);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() 
     let mut worker = broker.work(&["--visibility-timeout=1s"], BLOCKING_SCRIPT);
     let process = wait_for_start(&mut worker, 1);
     wait_until("the timeout is extended", || {
-        broker.queue_events().matches("\"hold\"").count() >= 2
+        broker.queue_events().matches("\"change_visibility\"").count() >= 2
     });
     worker.signal(Signal::SIGSTOP);
     let mut other_worker = broker.process.connect();
@@ -201,5 +201,5 @@ fn an_ack_is_retried_until_the_broker_has_restarted() {
     broker.wait_for_log("is retried until a broker responds");
     broker.restart();
     broker.wait_for_done(1);
-    assert_eq!(broker.queue_events().matches("\"take").count(), 1);
+    assert_eq!(broker.queue_events().matches("\"assign").count(), 1);
 }

@@ -82,8 +82,7 @@ impl RecordList {
     /// Returns the complete JSON response, with this broker's time in milliseconds and the number of omitted records.
     pub(super) fn into_response_body(self, now_ms: u64) -> Vec<u8> {
         let omitted = self.omitted;
-        let prefix =
-            format!(r#"{{"now":{now_ms},"omitted":{omitted},"left_out":{omitted},"records":"#);
+        let prefix = format!(r#"{{"now":{now_ms},"omitted":{omitted},"records":"#);
         [prefix.as_bytes(), &self.into_list(), b"}"].concat()
     }
 }

@@ -31,8 +31,6 @@ struct CreateUserRequest {
     username: String,
     #[schema(min_length = 8, max_length = 256)]
     password: Option<String>,
-    /// The old name `rights` is also accepted.
-    #[serde(alias = "rights")]
     #[schema(value_type = Option<Permissions>)]
     permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
@@ -44,8 +42,6 @@ struct CreateUserRequest {
 pub(crate) struct CreateKeyRequest {
     #[schema(example = "shop")]
     id: String,
-    /// The old name `rights` is also accepted.
-    #[serde(alias = "rights")]
     #[schema(value_type = Permissions)]
     permissions: Vec<PermissionGrant>,
     limits: Option<AccountLimits>,
@@ -57,8 +53,6 @@ struct AccountUpdate {
     /// Only for a user.
     #[schema(min_length = 8, max_length = 256)]
     password: Option<String>,
-    /// The old name `rights` is also accepted.
-    #[serde(alias = "rights")]
     #[schema(value_type = Option<Permissions>)]
     permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
@@ -91,10 +85,6 @@ pub(crate) struct AccountResponse {
     kind: AccountKind,
     #[schema(value_type = Permissions)]
     permissions: Vec<PermissionGrant>,
-    /// The old name of `permissions`.
-    #[serde(rename = "rights")]
-    #[schema(value_type = Vec<String>, deprecated)]
-    legacy_permissions: Vec<PermissionGrant>,
     limits: AccountLimits,
     has_password: bool,
     /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
@@ -291,7 +281,6 @@ fn account_response(account: &Account) -> AccountResponse {
         name: account.name.clone(),
         kind: account.kind,
         permissions: account.grants.clone(),
-        legacy_permissions: account.grants.clone(),
         limits: account.limits,
         has_password: account.has_password(),
         built_in: account.is_built_in(),

@@ -19,18 +19,10 @@ pub(crate) struct CurrentAccount {
     name: String,
     #[schema(value_type = schemas::Permissions)]
     permissions: Vec<PermissionGrant>,
-    /// The old name of `permissions`.
-    #[serde(rename = "rights")]
-    #[schema(value_type = Vec<String>, deprecated)]
-    legacy_permissions: Vec<PermissionGrant>,
     /// True for root, and when authentication is off.
     unlimited: bool,
     /// Whether the broker serves clients without a login.
     allows_anonymous: bool,
-    /// The old name of `allows_anonymous`.
-    #[serde(rename = "open")]
-    #[schema(deprecated)]
-    legacy_allows_anonymous: bool,
     /// Whether the broker was started with `--insecure`.
     insecure: bool,
     /// The id of the current session, if any.
@@ -48,11 +40,9 @@ pub(crate) async fn me(
     let allows_anonymous = state.authenticator.allows_anonymous();
     Ok(Json(CurrentAccount {
         name: principal.name().to_owned(),
-        permissions: grants.clone(),
-        legacy_permissions: grants,
+        permissions: grants,
         unlimited: principal.acl()?.is_unlimited(),
         allows_anonymous,
-        legacy_allows_anonymous: allows_anonymous,
         insecure: state.config.is_insecure,
         session: principal.session().map(str::to_owned),
     }))

@@ -236,7 +236,8 @@ fn check_consumers(consumers: &Value) -> Vec<Finding> {
 fn check_rules(consumers: &Value) -> Vec<Finding> {
     let findings = active_consumers(consumers).flat_map(|record| {
         elements(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
-            let finding = if warning["error"] == true { Finding::problem } else { Finding::note };
+            let finding =
+                if warning["is_error"] == true { Finding::problem } else { Finding::note };
             let text = text_of(&warning["text"]);
             finding("rules", format!("{}: {text}", topic_level(record, 1)))
         })

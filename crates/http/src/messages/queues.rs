@@ -35,7 +35,7 @@ struct QueueChange {
     name: Option<QueueName>,
     /// The visibility timeout for workers that specify none. The default is 30000.
     #[schema(maximum = 43_200_000)]
-    hold_ms: Option<u32>,
+    visibility_timeout_ms: Option<u32>,
     /// The delay of messages that specify none. The default is 0.
     delay_ms: Option<u32>,
     /// The time after which a message is deleted, unless it is in flight. The default is null: never.
@@ -45,11 +45,11 @@ struct QueueChange {
     /// The number of attempts after which a message becomes a dead letter, or null for no limit. The default is 5.
     #[serde(default, deserialize_with = "deserialize_present")]
     #[schema(value_type = Option<u32>, minimum = 1)]
-    attempts: Option<Option<u32>>,
+    max_attempts: Option<Option<u32>>,
     /// The dead-letter queue. The default is null: the queue's name with `.dead`.
     #[serde(default, deserialize_with = "deserialize_present")]
     #[schema(value_type = Option<String>)]
-    dead: Option<Option<QueueName>>,
+    dead_letter_queue: Option<Option<QueueName>>,
 }
 
 /// Deserializes a field that is present as `Some`, so that a null field differs from a missing one.
@@ -61,12 +61,13 @@ fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 
 impl QueueChange {
     fn apply(&self, name: &QueueName, settings: &mut QueueSettings) -> Result<(), StoreError> {
-        settings.visibility_timeout_ms = self.hold_ms.unwrap_or(settings.visibility_timeout_ms);
+        settings.visibility_timeout_ms =
+            self.visibility_timeout_ms.unwrap_or(settings.visibility_timeout_ms);
         settings.delay_ms = self.delay_ms.unwrap_or(settings.delay_ms);
         settings.ttl_ms = self.ttl_ms.unwrap_or(settings.ttl_ms);
-        settings.max_attempts = self.attempts.unwrap_or(settings.max_attempts);
-        if let Some(dead) = &self.dead {
-            settings.dead_letter_queue.clone_from(dead);
+        settings.max_attempts = self.max_attempts.unwrap_or(settings.max_attempts);
+        if let Some(queue) = &self.dead_letter_queue {
+            settings.dead_letter_queue.clone_from(queue);
         }
         settings.check(name).map_err(|error| StoreError::Invalid(error.0))
     }

@@ -60,10 +60,6 @@ pub(crate) struct Topics {
     topics: Vec<ListedTopic>,
     /// The number of topics that did not fit into the response. A narrower pattern shows them.
     omitted: usize,
-    /// The old name of `omitted`.
-    #[serde(rename = "left_out")]
-    #[schema(deprecated)]
-    legacy_omitted: usize,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -84,7 +80,7 @@ pub(crate) async fn list(
         store.listed_topics(&parse_pattern(params.r#match.as_deref().unwrap_or("#"))?).await?;
     let omitted = listed.len().saturating_sub(LISTED_MAX);
     let topics = listed.into_iter().map(|(name, records)| ListedTopic { name, records });
-    Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), omitted, legacy_omitted: omitted }))
+    Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), omitted }))
 }
 
 #[derive(Deserialize, ToSchema)]

@@ -28,10 +28,6 @@ const RESULT_TIMESTAMP: Family = (
     "aklight_job_result_timestamp_seconds",
     "When the input of the last published run was frozen, in Unix time.",
 );
-const LEGACY_RESULT_TIMESTAMP: Family = (
-    "aklight_job_answer_timestamp_seconds",
-    "Deprecated: use aklight_job_result_timestamp_seconds.",
-);
 const PRESENT: Family = ("aklight_jobs_server_present", "1 if a jobs server runs.");
 const QUERIES: Family = ("aklight_jobs_running_queries", "Queries that the server runs.");
 const SCORE: Family = (
@@ -99,9 +95,7 @@ fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
         snapshot.add(family, &labels, Some(count as f64));
     }
-    for family in [RESULT_TIMESTAMP, LEGACY_RESULT_TIMESTAMP] {
-        snapshot.add(family, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
-    }
+    snapshot.add(RESULT_TIMESTAMP, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
 }
 
 fn add_server(snapshot: &mut ScrapeSnapshot, lease: Option<JobsServerLease>) {

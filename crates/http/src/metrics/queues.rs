@@ -69,9 +69,9 @@ pub(super) fn collect(
 
 fn add_queue(snapshot: &mut ScrapeSnapshot, queue: &QueueView, now_ms: u64) {
     let labels = Labels::new([("queue", queue.name.as_str())]);
-    let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done, .. } = queue.counts;
+    let QueueCounts { sent, ready, delayed, in_flight, moving, done, .. } = queue.counts;
     let states =
-        [("waiting", waiting), ("delayed", delayed), ("in_flight", in_flight), ("moving", moving)];
+        [("ready", ready), ("delayed", delayed), ("in_flight", in_flight), ("moving", moving)];
     for (state, count) in states {
         snapshot.add(MESSAGES, &labels.with(("state", state)), Some(count as f64));
     }

@@ -96,7 +96,7 @@ async fn reported(
             .and_then(|it| AppliedSettings::deserialize(&it.payload).ok());
         let listed =
             report.and_then(|mut it| it.settings.remove(kind.as_str())).unwrap_or_default();
-        let added = status.payload["added"]
+        let added = status.payload["runtime_rules"]
             .as_array()
             .filter(|_| kind == SettingKind::Rules)
             .into_iter()

@@ -2,9 +2,9 @@
 //!
 //! | attribute | setting |
 //! |---|---|
-//! | `VisibilityTimeout`, `DelaySeconds` | `hold_ms`, `delay_ms` |
+//! | `VisibilityTimeout`, `DelaySeconds` | `visibility_timeout_ms`, `delay_ms` |
 //! | `MessageRetentionPeriod` | `ttl_ms`. Without it, nothing expires, and the default of SQS is reported |
-//! | `RedrivePolicy` | `attempts` and `dead`. Without it, the attempts are not limited |
+//! | `RedrivePolicy` | `max_attempts` and `dead_letter_queue`. Without it, the attempts are not limited |
 //! | `FifoQueue` | none: the name ends with `.fifo` |
 //! | all others | a label whose name is `sqs:` and the attribute's name |
 

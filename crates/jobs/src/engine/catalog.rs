@@ -40,7 +40,6 @@ struct TableDefinition {
     /// The name and the Arrow type of each column. The list is empty if the columns are inferred from the files.
     columns: Vec<(String, String)>,
     /// Whether the columns were inferred from the records of topics.
-    #[serde(default)]
     is_inferred: bool,
     partitioned_by: Vec<String>,
     options: BTreeMap<String, String>,
@@ -245,14 +244,8 @@ impl Session {
                 inference::check_declared(&definition.schema()?, &files.schema())?;
             }
         }
-        // Earlier releases did not store `is_inferred`.
-        let is_same = |existing: &TableDefinition| {
-            definition
-                == TableDefinition { is_inferred: definition.is_inferred, ..existing.clone() }
-                && (definition.is_inferred || !existing.is_inferred)
-        };
         match self.definition(&name).await? {
-            Some(existing) if is_same(&existing) || command.if_not_exists => return Ok(()),
+            Some(existing) if existing == definition || command.if_not_exists => return Ok(()),
             Some(_) if !command.or_replace => {
                 bail!("the table {name} exists: use CREATE OR REPLACE EXTERNAL TABLE")
             }

@@ -1,13 +1,9 @@
 //! The response to `GET /cluster`.
 //!
-//! Unknown fields are ignored, and missing fields are treated as empty. So a client also works with a broker of the
-//! previous or the next release.
+//! Unknown fields are ignored, and missing fields are treated as empty. So a client also works with a broker of
+//! another version.
 
-use aklight_common::renamed_field;
 use serde::{Deserialize, Serialize};
-
-renamed_field!(ReportedByField, "reported_by", "answered_by");
-renamed_field!(LagField, "lag", "behind");
 
 /// The cluster, as one of its brokers sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,8 +13,6 @@ pub struct ClusterView {
     /// The cluster's name: the first digits of its id. Only the cluster's brokers know the whole id.
     pub cluster: String,
     /// The broker that replied.
-    #[serde(flatten, with = "ReportedByField")]
-    #[cfg_attr(feature = "openapi", schema(value_type = ReportedByField, inline))]
     pub reported_by: u64,
     /// The version of the broker that replied.
     pub version: String,
@@ -157,7 +151,5 @@ pub struct ReplicaView {
     /// The index of the last entry in the replica, as far as the leader knows.
     pub last: Option<u64>,
     /// The number of entries that the leader has and this replica lacks.
-    #[serde(flatten, with = "LagField")]
-    #[cfg_attr(feature = "openapi", schema(value_type = LagField, inline))]
     pub lag: u64,
 }

@@ -12,7 +12,6 @@ pub enum FindingLevel {
     /// The finding is worth knowing, but the user may have intended this state.
     Note,
     /// Alerts may not arrive, or records may not be stored.
-    #[serde(rename = "bad")]
     Problem,
 }
 
@@ -23,7 +22,6 @@ pub struct Finding {
     /// How serious it is.
     pub level: FindingLevel,
     /// What was checked, such as `disks`.
-    #[serde(rename = "about")]
     pub subject: String,
     /// What the check found, and what to do about a problem. It may quote untrusted text.
     pub text: String,

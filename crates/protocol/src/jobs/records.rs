@@ -48,7 +48,6 @@ pub struct RunCommit {
     pub output: Vec<(u32, u64)>,
     /// The positions of data that a later run needs. For SQL, this is the result, which the next run reads as the table
     /// `last`. For programs with dead letters, it is the published lines, which a repeat must not publish again.
-    #[serde(rename = "kept")]
     pub retained: Vec<(u32, u64)>,
     /// The number of rows in the output.
     pub rows: u64,
@@ -133,7 +132,6 @@ pub struct JobStatus {
     /// The definition of the job. It is included so that a server that takes over can continue the job.
     pub job: Job,
     /// Identifies the last command (run, stop or retry) that was executed for the job, by the offset of its record.
-    #[serde(rename = "order")]
     pub command_offset: u64,
     /// Whether the last command is a retry that is not finished.
     pub is_retrying: bool,
@@ -144,7 +142,6 @@ pub struct JobStatus {
     /// The number of rows that all runs have published.
     pub rows: u64,
     /// When the last published run chose its input, in Unix milliseconds. It shows how recent the output is.
-    #[serde(rename = "answer_ts")]
     pub result_ts: Option<u64>,
     /// The positions of the output chunks of the last published run, if the job's target is the client.
     pub output: Vec<(u32, u64)>,

@@ -525,7 +525,7 @@ pub fn check_client_id(id: &[u8]) -> Result<&str, String> {
 }
 
 fn decode_receive(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
-    const SYNTAX: &str = "RECEIVE|queue|max|wait_ms|hold_ms";
+    const SYNTAX: &str = "RECEIVE|queue|max|wait_ms|visibility_timeout_ms";
     let [queue, max, wait_ms, timeout_ms] = split_at_least(1, rest, SYNTAX)?;
     if timeout_ms.contains(&b'|') {
         return Err(field_count_error(SYNTAX));

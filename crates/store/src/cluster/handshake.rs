@@ -26,13 +26,11 @@ pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct HandshakeRequest {
     pub(super) incarnation: String,
-    #[serde(rename = "founders")]
     pub(super) initial_members: Vec<(u64, String)>,
     /// Whether the broker that sends this message wants to join the cluster now.
     pub(super) join: bool,
     /// The highest format version of stored data that the sender can read; 0 if its release does not send this field.
     #[serde(default)]
-    #[serde(rename = "level")]
     pub(super) format_version: u32,
 }
 
@@ -54,13 +52,10 @@ pub(super) struct HandshakeResponse {
     /// is also empty in responses to brokers outside the cluster (see [`Self::redact`]).
     #[serde(default)]
     pub(super) process: String,
-    #[serde(rename = "founders")]
     pub(super) initial_members: Vec<(u64, String)>,
-    #[serde(rename = "standing")]
     pub(super) status: MemberStatus,
     /// Whether the requesting broker still votes in a Raft group, as far as the responding broker knows.
     #[serde(default = "default_true")]
-    #[serde(rename = "counted_on")]
     is_voter: bool,
     pub(super) brokers: Vec<(u64, String)>,
 }
@@ -74,7 +69,6 @@ const fn default_true() -> bool {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct BootstrapRequest {
     pub(super) cluster: String,
-    #[serde(rename = "founders")]
     pub(super) initial_members: Vec<(u64, String)>,
 }
 

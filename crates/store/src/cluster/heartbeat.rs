@@ -51,7 +51,6 @@ pub struct BrokerStatus {
     pub version: String,
     /// The highest format version of stored data that the broker can read; 0 from releases that do not report it.
     #[serde(default)]
-    #[serde(rename = "level")]
     pub format_version: u32,
     /// The version of the broker's table of streams.
     #[serde(default)]
@@ -102,7 +101,6 @@ pub struct GroupStatus {
     pub leader: Option<u64>,
     /// Whether the broker itself leads the group.
     #[serde(default)]
-    #[serde(rename = "leads")]
     pub is_leader: bool,
     /// The index of the last entry in the broker's replica of the log.
     #[serde(default)]
@@ -118,15 +116,12 @@ pub struct GroupStatus {
     pub learners: Vec<u64>,
     /// Whether the set of voters is being changed.
     #[serde(default)]
-    #[serde(rename = "changing")]
     pub membership_changing: bool,
     /// Whether the set of voters is committed, and not being changed.
     #[serde(default)]
-    #[serde(rename = "settled")]
     pub membership_committed: bool,
     /// The match index of each replica. Only leaders report this.
     #[serde(default)]
-    #[serde(rename = "copies")]
     pub replicas: BTreeMap<u64, Option<u64>>,
     /// The log start offset.
     #[serde(default)]

@@ -184,7 +184,7 @@ mod tests {
         let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
         let json = serde_json::json!(view.replicas[1]);
-        assert_eq!(json, serde_json::json!({ "broker": 3, "last": 70, "lag": 20, "behind": 20 }));
+        assert_eq!(json, serde_json::json!({ "broker": 3, "last": 70, "lag": 20 }));
         let follower = GroupStatus { is_leader: false, ..leader };
         assert!(
             group_view(follower, &StreamTable::new(1), &ReplicaHealth::default())

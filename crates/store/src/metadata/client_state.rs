@@ -39,7 +39,6 @@ pub struct ClientState {
     pub keep_ms: u64,
     /// The connection that uses the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "holder")]
     pub owner: Option<StateOwner>,
     /// The client's will (as in MQTT).
     #[serde(default, skip_serializing_if = "Option::is_none")]

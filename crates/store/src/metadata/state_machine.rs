@@ -48,7 +48,6 @@ pub enum MetadataCommand {
     /// Changes the table of streams.
     Stream(StreamChange),
     /// Registers a new broker. That broker becomes a member when it first starts with an empty disk.
-    #[serde(rename = "expect")]
     ExpectBroker {
         /// An id that has never been used before.
         broker: u64,
@@ -62,12 +61,10 @@ pub enum MetadataCommand {
         info: BrokerInfo,
     },
     /// Removes a broker from the cluster. The broker's id is never used again.
-    #[serde(rename = "retire")]
     RemoveBroker { broker: u64 },
     /// Begins or cancels moving all replicas away from a broker, which is then removed.
     SetDecommissioning { broker: u64, is_decommissioning: bool },
     /// Makes a broker the preferred leader of a Raft group. The preferred broker leads the group whenever it can.
-    #[serde(rename = "prefer")]
     SetPreferredLeader { group: u32, broker: u64 },
     /// Registers a persistent consumer, or records that a registered consumer is still in use.
     Register {
@@ -76,17 +73,11 @@ pub enum MetadataCommand {
         positions: PartitionOffsets,
         /// Another consumer that is removed to make space for the new consumer. Only earlier releases wrote this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        #[serde(rename = "instead_of")]
         replaces: Option<String>,
     },
     /// Raises the cluster's format version. Brokers may then write the newer formats.
-    #[serde(rename = "raise")]
-    RaiseFormatVersion {
-        #[serde(rename = "level")]
-        format_version: u32,
-    },
+    RaiseFormatVersion { format_version: u32 },
     /// Removes a persistent consumer and its positions.
-    #[serde(rename = "forget")]
     DeleteConsumer { consumer: String },
     /// Rewinds the positions of a persistent consumer. A position that is already lower is not changed.
     Rewind {
@@ -151,10 +142,8 @@ pub enum MemberStatus {
     /// The broker is a member.
     Member,
     /// A broker with this id is a member, but that member has a different data directory.
-    #[serde(rename = "other_disk")]
     IncarnationMismatch,
     /// The broker was a member and was removed.
-    #[serde(rename = "retired")]
     Removed,
 }
 
@@ -162,7 +151,6 @@ pub enum MemberStatus {
 struct Metadata {
     /// The highest format version that the cluster's logs may contain.
     #[serde(default)]
-    #[serde(rename = "level")]
     format_version: u32,
     #[serde(default)]
     partitions: Option<u32>,
@@ -180,7 +168,6 @@ struct Metadata {
     /// times may differ between brokers. That is harmless, because brokers do not each decide which consumers have
     /// expired. One broker decides, and writes a command that names the consumer to remove.
     #[serde(default)]
-    #[serde(rename = "heard_us")]
     last_seen_us: BTreeMap<String, u64>,
     #[serde(default, skip_serializing_if = "AccountDirectory::is_new")]
     directory: AccountDirectory,

@@ -39,7 +39,6 @@ pub struct ReceiveRequest {
     /// How long to wait for the first message.
     pub wait_ms: u32,
     /// The visibility timeout. `None` uses the queue's setting.
-    #[serde(rename = "hold_ms")]
     pub visibility_timeout_ms: Option<u32>,
     /// Whether the worker may get several messages of the same message group at once.
     pub whole_groups: bool,

@@ -28,7 +28,6 @@ const ENTRY_BYTES: u64 = 256;
 #[serde(default)]
 pub struct RetainedEntry {
     /// The offset of the record, or of its newest copy.
-    #[serde(rename = "now")]
     pub current: u64,
     /// The offset at which the record was first stored.
     pub first: u64,

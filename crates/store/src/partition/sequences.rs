@@ -99,7 +99,6 @@ struct SequenceRun {
 pub struct ProducerCheckpoint {
     id: String,
     newest: u64,
-    #[serde(rename = "forgotten")]
     evicted_upto: u64,
     runs: Vec<SequenceRun>,
 }

@@ -22,19 +22,9 @@ use crate::peer_message::{
 #[serde(rename_all = "snake_case")]
 pub enum QueueRequest {
     /// Assigns messages to a worker.
-    Receive {
-        queue: QueueName,
-        #[serde(rename = "wanted")]
-        params: ReceiveRequest,
-        #[serde(rename = "by")]
-        worker: String,
-    },
+    Receive { queue: QueueName, params: ReceiveRequest, worker: String },
     /// Writes a queue event.
-    Write {
-        queue: QueueName,
-        #[serde(rename = "fact")]
-        event: QueueEvent,
-    },
+    Write { queue: QueueName, event: QueueEvent },
     /// Moves messages to another queue, such as dead letters back to their origin. One request moves a limited number.
     /// Only messages with an id below `below` are moved, and only if they are not in flight.
     Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
@@ -44,7 +34,6 @@ pub enum QueueRequest {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct QueueResponse {
     pub written: QueueWriteResult,
-    #[serde(rename = "tasks")]
     pub messages: DeliveredMessages,
 }
 
@@ -54,7 +43,6 @@ pub struct DeliveredMessages {
     /// The receipts (message ids and attempt number), in the order of the records in `body`. Each is paired with the
     /// time at which its messages were first received, in Unix milliseconds.
     pub(super) receipts: Vec<(Receipt, u64)>,
-    #[serde(rename = "hold_ms")]
     pub(super) visibility_timeout_ms: u32,
     #[serde(skip)]
     pub(super) body: RecordBatch,
@@ -117,7 +105,6 @@ enum RemoteError {
     Busy(String),
     Unavailable(String),
     Unknown(String),
-    #[serde(rename = "broken")]
     Internal(String),
 }
 

@@ -734,20 +734,6 @@ fn a_crash_and_restart_without_events_is_reported_once() {
 }
 
 #[test]
-fn with_a_legacy_state_file_a_crash_is_reported_but_an_old_exit_is_not() {
-    let exited = ContainerDetails { finished_ms: Some(500), ..exited(3) };
-    let crashed = ContainerDetails { finished_ms: Some(500), ..restarted(1) };
-    let saved = serde_json::json!({ID: {"name": "web", "started_ms": exited.started_ms}});
-    for (details, expected) in [(exited, &[][..]), (crashed, &["die", "restart"])] {
-        let mut fixture = Fixture::new();
-        let file = fixture.dir.path().join(super::super::state_file::FILE_NAME);
-        std::fs::write(file, saved.to_string()).expect("written");
-        fixture.restart();
-        assert_eq!(events(&fixture.inspected(details, None)), expected);
-    }
-}
-
-#[test]
 fn two_engines_keep_their_own_containers_and_names() {
     const PODMAN: &str = "unix:///run/user/1000/podman/podman.sock";
     let from_podman = |fixture: &mut Fixture, update| {

@@ -355,11 +355,11 @@ fn an_unresponsive_container_engine_is_one_incident() {
 
 #[test]
 fn repeated_values_count_as_absent_and_an_assumed_interval_does_not_expire() {
-    const TOPIC: &str = "metrics/series/job/-/beat/0123456789abcdef";
-    let repeat = r#"{"repeated":true,"value":1,"interval_ms":15000}"#;
-    let mut payloads = vec![(0, r#"{"value":1,"interval_ms":15000}"#)];
+    const TOPIC: &str = "metrics/series/job/web1";
+    let repeat = r#"{"repeated":true,"beat":1,"interval_ms":15000}"#;
+    let mut payloads = vec![(0, r#"{"beat":1,"interval_ms":15000}"#)];
     payloads.extend((15..600).step_by(15).map(|second| (second, repeat)));
     assert_eq!(timeline("absent = '1m'", TOPIC, &payloads), [(60, ChangeKind::Fired)]);
-    let first = r#"{"interval_assumed":true,"value":1,"interval_ms":60000}"#;
+    let first = r#"{"beat":1}"#;
     assert_eq!(timeline("fire = '== 1'", TOPIC, &[(0, first)]), [(0, ChangeKind::Fired)]);
 }

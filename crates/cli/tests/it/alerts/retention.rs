@@ -17,7 +17,7 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
         serde_json::from_str::<Value>(payload).expect("JSON")
     };
     let has_settings = |status: &Value| {
-        status["added"][0]["rule"] == "orders" && status["mutes"][0]["by"] == "anna"
+        status["runtime_rules"][0]["rule"] == "orders" && status["mutes"][0]["by"] == "anna"
     };
     let mut consumer = RunningProcess::start(broker.consumer());
     broker.wait_until_registered(&mut consumer);

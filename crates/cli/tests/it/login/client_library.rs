@@ -83,7 +83,7 @@ fn every_client_classifies_retryable_errors_and_fails_over() {
         assert_eq!((error.code(), error.is_retryable()), (Some(ErrorCode::Forbidden), false));
 
         let admin = AdminClient::new(config.clone());
-        let key = json!({ "id": "x", "rights": ["admin"] });
+        let key = json!({ "id": "x", "permissions": ["admin"] });
         let error = admin
             .mutate::<Value>(Method::POST, "/auth/keys", Some(&key))
             .await
