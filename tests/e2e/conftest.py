@@ -45,8 +45,6 @@ def pytest_addoption(parser):
     )
     option("--dashboard", type=Path, action="append", metavar="FILE", help="compare a Grafana dashboard's queries")
     for name, metavar, text in [
-        ("--previous-program", "FILE", "aklight of the previous release (default: built from the history)"),
-        ("--oldest-program", "FILE", "aklight-broker of the oldest release (default: built from the history)"),
         ("--librdkafka", "DIR", "run the tests of confluentinc/librdkafka, after `make libs && make -C tests build`"),
         ("--paho", "DIR", "run the tests of a checkout of eclipse/paho.mqtt.testing"),
         ("--mqtt-conformance", "FILE", "run the program mqtt5-conformance of LabOverWire/mqtt-lib"),

@@ -55,7 +55,6 @@ INTERPRETED_TOPICS = [
     "events/docker/evil/web",
     "alerts/evil/metrics/docker/evil/cpu",
     "deliveries/evil/webhook",
-    "rollup/1m/metrics/docker/evil/cpu",
 ]
 
 

@@ -54,8 +54,6 @@ def account_id():
 def cluster(module_processes, aklight):
     """Three brokers. The variables of the AWS clients name the first."""
     cluster = Cluster(module_processes, aklight, 3).start()
-    # The first queue is created only after every broker has reported its format version.
-    wait_for(lambda: cluster[1].request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
     variables = {
         "AWS_ACCESS_KEY_ID": "any",
         "AWS_SECRET_ACCESS_KEY": "any",

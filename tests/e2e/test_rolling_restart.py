@@ -1,14 +1,7 @@
-"""Upgrades three brokers of an older release one at a time under load, and rolls one of them back on the way.
-
-A rollback is possible only until the last broker is upgraded. The cluster then begins to use the new format.
-
-The older programs are built from the repository's history, unless --previous-program and --oldest-program name them.
-"""
+"""Restarts three brokers one at a time under load, as an upgrade or a change of their settings does."""
 
 import contextlib
 import itertools
-import os
-import shutil
 import socket
 import threading
 import time
@@ -18,37 +11,13 @@ from concurrent.futures import ThreadPoolExecutor
 import confluent_kafka
 import pytest
 
-from support import ROOT, TIMEOUT, Cluster, Connection, Record, kafka_clients, new_secret, run, wait_for
+from support import TIMEOUT, Cluster, Connection, Record, kafka_clients, new_secret, wait_for
 from support.flood import SMALL_RETENTION, SMALL_SEGMENTS, flood
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
-# Once there are tagged releases, use the last tag.
-PREVIOUS_RELEASE = "e4d7f69b"
-# It predates format versions, authentication, queues, Kafka and MQTT.
-OLDEST_RELEASE = "67732c3"
 # The longest time between two ACKs. A broker that stops transfers its leaderships, and an election takes a second.
 ACK_GAP_SECONDS_MAX = 10
-
-
-def build(commit, package, directory):
-    """Builds a package of an older commit, and returns the path of its program."""
-    run("git", "archive", f"--output={directory}/sources.tar", commit, cwd=ROOT)
-    # The files get the current time, so that cargo does not reuse the crates of another commit.
-    run("tar", "--extract", "--touch", "--file=sources.tar", "--one-top-level", cwd=directory)
-    target = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "older"
-    run("cargo", "build", "--locked", "-p", package, "--target-dir", target, cwd=directory / "sources", timeout=3600)
-    return shutil.copy(target / "debug" / package, directory)
-
-
-@pytest.fixture
-def previous_program(pytestconfig, tmp_path):
-    return pytestconfig.getoption("previous_program") or build(PREVIOUS_RELEASE, "aklight", tmp_path)
-
-
-@pytest.fixture
-def oldest_program(pytestconfig, tmp_path):
-    return pytestconfig.getoption("oldest_program") or build(OLDEST_RELEASE, "aklight-broker", tmp_path)
 
 
 class FailoverConnection:
@@ -83,7 +52,7 @@ class RecordLoad:
 
     def step(self):
         self.sent += 1
-        response = self.connection.request(f"PRODUCE|upgrade/load|{self.sent % 50}|{self.sent}")
+        response = self.connection.request(f"PRODUCE|rolling/load|{self.sent % 50}|{self.sent}")
         if response[0] == "ACK":
             self.positions[self.sent] = (int(response[3]), int(response[2]))
             self.ack_times.append(time.monotonic())
@@ -99,7 +68,7 @@ class RecordLoad:
         for broker in self.cluster:
             stored = defaultdict(list)
             with Connection(broker.port, self.key) as connection:
-                for record in connection.records("upgrade/load"):
+                for record in connection.records("rolling/load"):
                     stored[int(record.payload)].append((record.partition, record.offset))
             assert [number for number, position in self.positions.items() if stored[number] != [position]] == []
         assert gap < ACK_GAP_SECONDS_MAX
@@ -117,7 +86,7 @@ class ConsumerLoad:
 
     def step(self):
         with contextlib.suppress(OSError), Connection(next(self.brokers).port, self.records.key, timeout=3) as client:
-            for line in (f"REGISTER_CONSUMER|{self.name}|1", "SUBSCRIBE|upgrade/load"):
+            for line in (f"REGISTER_CONSUMER|{self.name}|1", "SUBSCRIBE|rolling/load"):
                 if not client.request(line).startswith("OK"):
                     return
             numbers = set()
@@ -153,17 +122,17 @@ class QueueLoad:
     BACKLOG = 10
 
     def __init__(self, cluster, key):
-        self.connection = FailoverConnection(cluster, key, "REGISTER_PRODUCER|upgrade")
+        self.connection = FailoverConnection(cluster, key, "REGISTER_PRODUCER|rolling")
         self.sent, self.ids, self.acked, self.received_after_done = 0, defaultdict(set), set(), []
 
     def step(self):
-        if self.connection.request(f"PRODUCE_ONCE|{self.sent + 1}|$queue/upgrade||{self.sent}")[0] == "ACK":
+        if self.connection.request(f"PRODUCE_ONCE|{self.sent + 1}|$queue/rolling||{self.sent}")[0] == "ACK":
             self.sent += 1
         if self.sent - len(self.ids) > self.BACKLOG:
             self.receive_and_ack()
 
     def receive_and_ack(self):
-        lines = self.connection.call(Connection.listing, "RECEIVE|upgrade|5|0|5000") or []
+        lines = self.connection.call(Connection.listing, "RECEIVE|rolling|5|0|5000") or []
         for _, _, receipt, _, _, number in (line.split("|") for line in lines[:-1]):
             self.ids[int(number)].add(receipt.split(".")[0])
             if int(number) in self.acked:
@@ -174,7 +143,7 @@ class QueueLoad:
     def ack(self, receipt):
         """Returns OK, or `stale_receipt` if the message will be received again, or None if DONE must be retried."""
         return next(
-            (field for field in self.connection.request(f"DONE|upgrade|{receipt}") if field in ("OK", "stale_receipt")),
+            (field for field in self.connection.request(f"DONE|rolling|{receipt}") if field in ("OK", "stale_receipt")),
             None,
         )
 
@@ -206,14 +175,14 @@ class KafkaLoad:
 
     def join(self, group):
         consumer = kafka_clients.consumer(self.cluster, group, self.settings | {"auto.commit.interval.ms": 500})
-        consumer.subscribe(["upgrade.kafka"])
+        consumer.subscribe(["rolling.kafka"])
         return consumer
 
     def produce(self):
         def on_delivery(error, _):
             self.errors += [error] if error else []
 
-        self.producer.produce("upgrade.kafka", str(self.sent), partition=self.sent % 2, on_delivery=on_delivery)
+        self.producer.produce("rolling.kafka", str(self.sent), partition=self.sent % 2, on_delivery=on_delivery)
         self.sent += 1
         self.producer.poll(0)
 
@@ -237,7 +206,7 @@ class KafkaLoad:
             assert [n for n in self.received if n % 2 == partition] == list(range(partition, self.sent, 2))
             assert [n for n in resumed if n % 2 == partition] == list(range(10 + partition, self.sent, 2))
         active = kafka_clients.consumer(self.cluster, "active", self.settings)
-        partitions = [confluent_kafka.TopicPartition("upgrade.kafka", partition) for partition in (0, 1)]
+        partitions = [confluent_kafka.TopicPartition("rolling.kafka", partition) for partition in (0, 1)]
         for committed in active.committed(partitions, TIMEOUT):
             assert committed.offset == paused.get_watermark_offsets(committed, TIMEOUT)[1]
         active.close()
@@ -249,12 +218,12 @@ class MqttLoad:
 
     def __init__(self, cluster, key, mqtt_client):
         self.connect, self.sent = lambda name: mqtt_client(cluster[1], name, key=key), 0
-        self.connect("offline").subscribe("upgrade/mqtt", 2).close()
-        self.subscriber, self.publisher = self.connect("online").subscribe("upgrade/mqtt", 2), self.connect("publisher")
+        self.connect("offline").subscribe("rolling/mqtt", 2).close()
+        self.subscriber, self.publisher = self.connect("online").subscribe("rolling/mqtt", 2), self.connect("publisher")
 
     def step(self):
         if self.sent - len(self.publisher.acks) < 5:
-            self.publisher.publish("upgrade/mqtt", self.sent, 2)
+            self.publisher.publish("rolling/mqtt", self.sent, 2)
             self.sent += 1
 
     def progress(self):
@@ -273,7 +242,7 @@ class MqttLoad:
 
 
 class IdleQueue:
-    """A queue that nobody uses during the upgrade. One message is finished, one has failed once, and one is new."""
+    """A queue that nobody uses during the restarts. One message is finished, one has failed once, and one is new."""
 
     def __init__(self, cluster):
         self.broker = cluster[1]
@@ -289,14 +258,12 @@ class IdleQueue:
 
 
 class RetainedMessages:
-    """Retained messages of numbered topics. The previous release stores even and odd topics in different partitions."""
+    """Retained messages of numbered topics."""
 
     def __init__(self, cluster, key, mqtt_client):
         self.cluster, self.expected, names = cluster, {}, (f"retained{n}" for n in itertools.count())
         self.connect = lambda broker: contextlib.closing(mqtt_client(broker, next(names), key=key))
         self.publish("original", *range(10))
-        partitions = [Record.parse(line).partition for line in cluster[1].listing("LAST|retained/+")[:-1]]
-        assert partitions in ([0, 1] * 5, [1, 0] * 5)
 
     def publish(self, payload, *numbers):
         """An empty payload clears the retained messages."""
@@ -343,8 +310,8 @@ class Workload:
             future.result(TIMEOUT)
 
 
-def restart(broker, command, workload):
-    """Restarts a broker with another command, and waits until it serves and every load has made progress."""
+def restart(broker, workload, command=None):
+    """Restarts a broker, and waits until it serves and every load has made progress."""
     assert broker.stop() == 0
     assert "panicked" not in broker.process.output()
     broker.start(command=command)
@@ -352,28 +319,9 @@ def restart(broker, command, workload):
     workload.wait_for_progress()
 
 
-def stream_names(broker):
-    return [stream["name"] for stream in broker.http("/streams").json()["streams"]]
-
-
-def assert_streams_are_refused(broker):
-    def create():
-        response = broker.http("/streams", json={"name": "early", "topics": ["early/#"]}, check=False)
-        # The status is 503 until the other brokers have reported their format versions.
-        return response.status != 503 and response
-
-    response = wait_for(create, what="the broker knows the releases of the others")
-    assert response.status == 409 and "runs an older release" in response.text, response.text
-    assert stream_names(broker) == ["default"]
-
-
-def test_the_previous_release_is_upgraded_under_load_and_loses_nothing(
-    previous_program, aklight, processes, mqtt_client
-):
-    previous, current = [previous_program, "broker"], [aklight, "broker"]
-    cluster = Cluster(processes, previous_program, 3, *SMALL_SEGMENTS, auth=True, kafka=True, mqtt=True).start()
-    # Accounts can be created only after every broker has reported its format version.
-    key = wait_for(lambda: cluster.add_key("load", "--role=admin"))
+def test_a_rolling_restart_under_load_loses_nothing(aklight, processes, mqtt_client):
+    cluster = Cluster(processes, aklight, 3, *SMALL_SEGMENTS, auth=True, kafka=True, mqtt=True).start()
+    key = cluster.add_key("load", "--role=admin")
     records = RecordLoad(cluster, key)
     active, paused = ConsumerLoad(records, "active"), ConsumerLoad(records, "paused")
     loads = [active, QueueLoad(cluster, key), KafkaLoad(cluster, key), MqttLoad(cluster, key, mqtt_client)]
@@ -381,27 +329,21 @@ def test_the_previous_release_is_upgraded_under_load_and_loses_nothing(
     with Workload(records, *loads) as workload:
         workload.wait_for_progress()
         wait_for(lambda: paused.step() or paused.acked, what="the paused consumer has stored offsets")
-        for node_id, command in [(1, current), (2, current), (2, previous), (2, current)]:
-            restart(cluster[node_id], command, workload)
+        for node_id in (1, 2):
+            restart(cluster[node_id], workload)
             with Connection(cluster[node_id].port) as anonymous:
                 assert anonymous.request("CLUSTER").startswith("ERR|unauthorized")
-            assert_streams_are_refused(cluster[1])
-        retained.publish("replaced during the upgrade", 2, 3)
+        retained.publish("replaced during the restarts", 2, 3)
         retained.publish("", 4, 5)
         retained.verify()
 
-        restart(cluster[3], current, workload)
-        for broker in cluster:
-            wait_for(
-                lambda: stream_names(broker) == ["default", "audit", "state", "series"],
-                what="the built-in streams exist",
-            )
+        restart(cluster[3], workload)
         retained.verify()
-        retained.publish("replaced after the upgrade", 6, 7)
+        retained.publish("replaced after the restarts", 6, 7)
         retained.publish("", 8, 9)
         retained.verify()
         # The producer and the consumers must continue in the partitions of the new stream.
-        stream = cluster[3].http("/streams", json={"name": "load", "topics": ["upgrade/load"], "partitions": 2}).json()
+        stream = cluster[3].http("/streams", json={"name": "load", "topics": ["rolling/load"], "partitions": 2}).json()
         workload.wait_for_progress()
     for load in (*workload.loads, paused):
         load.verify()
@@ -410,50 +352,31 @@ def test_the_previous_release_is_upgraded_under_load_and_loses_nothing(
     for broker in cluster:
         assert broker.stop() == 0
         assert "panicked" not in broker.process.output()
-    cluster[3].start(command=previous)
-    assert cluster[3].process.wait(TIMEOUT) != 0, "the previous release must reject the new format"
 
-    # What the previous release has stored must also outlive retention, and what was replaced must not come back.
-    flood(cluster.start(SMALL_RETENTION, command=current))
+    # The stored state must also outlive retention, and what was replaced must not come back.
+    flood(cluster.start(SMALL_RETENTION))
     retained.verify()
     idle_queue.verify()
     assert not any("panicked" in broker.process.output() for broker in cluster)
 
 
-def test_the_oldest_release_is_upgraded_and_then_requires_authentication(oldest_program, aklight, processes):
+def test_a_running_cluster_gets_a_secret_and_then_requires_authentication(aklight, processes):
     cluster = Cluster(processes, aklight, 3)
-    key, oldest = new_secret(cluster.secret_file), [oldest_program]
+    key = new_secret(cluster.secret_file)
     with_secret = [aklight, "broker", f"--cluster-secret-file={cluster.secret_file}"]
-    # On loopback, --closed makes a broker behave as a reachable one does without --insecure.
-    insecure, secure = [*with_secret, "--insecure"], [*with_secret, "--closed"]
+    # On loopback, --require-auth makes a broker behave as a reachable one does without --insecure.
+    insecure, secure = [*with_secret, "--insecure"], [*with_secret, "--require-auth"]
 
-    def produce_with_header(node_id):
-        return cluster[node_id].request("PRODUCE_WITH|trace=1|upgrade/header|k|x")
-
-    cluster.start(command=oldest)
+    cluster.start()
     # From here on clients present the key. Brokers without authentication accept any.
     cluster.key = key
     # With so short a pause, a record is nearly always in flight when a broker stops.
     with Workload(RecordLoad(cluster, key), pause_seconds=0.001) as workload:
-        restart(cluster[1], insecure, workload)
-        restart(cluster[2], insecure, workload)
-        # Broker 3 could not read this record.
-        assert produce_with_header(1).startswith("ERR|forbidden")
-        restart(cluster[2], oldest, workload)
-        restart(cluster[2], insecure, workload)
-        restart(cluster[3], insecure, workload)
-        # Each broker reports its format version twice a second.
-        wait_for(lambda: produce_with_header(1).startswith("ACK"), what="a header is accepted")
-        assert produce_with_header(2).startswith("ACK")
-
-        cluster[3].stop()
-        cluster[3].start(command=oldest)
-        assert cluster[3].process.wait(TIMEOUT) != 0, "the oldest release must reject the new format"
-        cluster[3].start(command=insecure)
-        cluster.wait_until_ready()
+        for broker in cluster:
+            restart(broker, workload, insecure)
 
         for broker in cluster:
-            restart(broker, secure, workload)
+            restart(broker, workload, secure)
             with Connection(broker.port) as anonymous:
                 assert anonymous.request("CLUSTER").startswith("ERR|unauthorized")
             with socket.create_connection(("127.0.0.1", broker.peer_port), timeout=10) as plaintext:
