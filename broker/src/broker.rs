@@ -379,6 +379,7 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::from(EXIT_USAGE));
         }
     };
+    data_dir::check_format(&RealDisk, &config.store.data_dir)?;
     file_mode::set_private_umask();
     file_mode::restrict(&config.store.data_dir, data_dir::is_expected_entry);
     runtime::start()?.block_on(async {

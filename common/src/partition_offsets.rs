@@ -12,7 +12,7 @@ use crate::{Offset, PartitionId};
 
 /// An offset for each partition, ordered by partition id.
 ///
-/// In JSON it is an array of offsets if the ids are 0, 1, 2 and so on, which releases without streams can read.
+/// In JSON it is an array of offsets if the ids are 0, 1, 2 and so on, because that is shorter.
 /// Otherwise it is an object whose keys are the ids. It is displayed as `0:17,1:4`, as in the line protocol.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PartitionOffsets(Vec<(PartitionId, Offset)>);
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consecutive_partitions_keep_the_format_of_earlier_releases() {
+    fn consecutive_partitions_are_an_array_and_others_an_object() {
         for (json, text) in [("[7,0]", "0:7,1:0"), (r#"{"0":7,"2":1,"10":3}"#, "0:7,2:1,10:3")] {
             let positions: PartitionOffsets = serde_json::from_str(json).expect("decodes");
             assert_eq!(positions.to_string(), text);

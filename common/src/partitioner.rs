@@ -64,11 +64,6 @@ impl Partitioner {
         self.route_key(key)
     }
 
-    /// Chooses the partition from the topic's name. Use it for records that have no key but must stay in order.
-    pub fn route_topic(&self, topic: &str) -> PartitionId {
-        PartitionId(djb2(topic.as_bytes()) % self.partitions)
-    }
-
     fn route_key(&self, key: &[u8]) -> PartitionId {
         // Most calls need only the read lock, which many threads can hold at once. The write lock is needed only for a
         // key that is not in the cache.

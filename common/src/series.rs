@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Threshold rules, alerts and charts name a single series by its *series topic*, which adds the name and a hash of all
-//! labels: `metrics/series/shop/web1:8080/orders_total/8e6b3b30929e8941`. Earlier releases wrote a record for each
-//! sample to that topic. A long level is truncated, so only the payload has the exact labels.
+//! labels: `metrics/series/shop/web1:8080/orders_total/8e6b3b30929e8941`. A long level is truncated, so only the
+//! payload has the exact labels.
 //! docs/reference/monitoring.md is the reference.
 
 mod reader;

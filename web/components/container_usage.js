@@ -22,15 +22,12 @@ const RESOURCES = new Map([
 ]);
 const INTERVAL_MS = 10000;
 
-async function loadUsage({ host, cpus, clockOffset }, containers, resource, bounds) {
+async function loadUsage({ host, cpus, clockOffset }, resource, bounds) {
   const match = [`metrics/docker/${host}/+/${resource}`, RESOURCES.get(resource).hasTotal && `metrics/docker/${host}/${resource}`].filter(Boolean).join('|');
-  const history = await loadHistory({ match, ...bounds, clockOffset, fields: resource === 'memory' ? ['value', 'bytes'] : ['value'] });
-  // Rollups that an upgrade has imported have memory only in percent.
-  const topicsWithBytes = new Set(history.series.filter(({ field }) => field === 'bytes').map(({ topic }) => topic));
-  const usages = history.series.filter(({ topic, field }) => (field === 'bytes') === topicsWithBytes.has(topic)).map(({ topic, field, points }) => {
+  const history = await loadHistory({ match, ...bounds, clockOffset, fields: resource === 'memory' ? ['bytes'] : ['value'] });
+  const usages = history.series.map(({ topic, points }) => {
     const { container } = parseTopic(topic);
-    const limit = containers.find((item) => item.container === container)?.number('memory', 'limit_bytes') ?? 0;
-    const factor = resource === 'memory' && field === 'value' ? limit / 100 : 1 / (resource === 'cpu' ? cpus : 1);
+    const factor = resource === 'cpu' ? 1 / cpus : 1;
     const values = points.map(([time, value, , highest]) => [time, value * factor, highest * factor]);
     const sum = values.reduce((total, [, value]) => total + value, 0);
     return { container, values, sum, mean: sum / Math.max(1, values.length), highest: Math.max(0, ...values.map(([, , highest]) => highest)) };
@@ -62,9 +59,9 @@ function stack(usages, { from, step }) {
   });
 }
 
-export function containerUsage(host, containers, range) {
+export function containerUsage(host, range) {
   const selected = RESOURCES.has(currentParameters().usage) ? currentParameters().usage : 'cpu';
-  const usage = pollRange('usage', [selected, host.clockOffset], range, (bounds) => loadUsage(host, containers, selected, bounds), INTERVAL_MS);
+  const usage = pollRange('usage', [selected, host.clockOffset], range, (bounds) => loadUsage(host, selected, bounds), INTERVAL_MS);
   const picker = choices('Resource', selected, [...RESOURCES].map(([id, { name }]) => [id, name]), (id) => setParameters({ usage: id }, true));
   return card(['Usage by container', picker], whenLoaded(usage, ({ rows, resource, from, to, step, lines }) => {
     const { format, ...options } = RESOURCES.get(resource);

@@ -10,7 +10,7 @@ import { METRICS } from '../generated/metrics.js';
 import { get } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { formatBytes, formatCount, formatDuration, formatPercent, formatRate, formatTime, formatValue } from '../lib/format.js';
-import { loadHistory, scalePoints } from '../lib/history.js';
+import { loadHistory } from '../lib/history.js';
 import { entityLink, loadOverview } from '../lib/overview.js';
 import { parseRecord } from '../lib/records.js';
 import { now } from '../lib/session.js';
@@ -29,12 +29,6 @@ const GENERIC_METRICS = METRICS.filter(({ name }) => !SPECIAL_METRICS.has(name))
 const MIN_SCALE = { count: 4, bytes: 1 << 20, percent: 10 };
 const LABEL_TITLES = { 'com.docker.compose.project': 'Project', 'com.docker.compose.service': 'Service' };
 
-/** Returns the points at whose times `others` has none. */
-function withoutTimesOf(points, others) {
-  const times = new Set(others.map(([time]) => time));
-  return points.filter(([time]) => !times.has(time));
-}
-
 /** Returns the events of the range and of the last day. `timestamp` is the time of each by the broker's clock. */
 async function loadEvents(key, range, clockOffset) {
   const bounds = range.last ? { from: Math.min(boundsOf(range).from, now() - DAY_MS) } : range;
@@ -45,16 +39,11 @@ async function loadEvents(key, range, clockOffset) {
 
 function containerCharts({ from, to, step, line }, entity, marks) {
   const { limit_cpus: cpus, limit_bytes: bytes } = entity?.info ?? {};
-  const draw = (title, lines, options) => chart({ title, from, to, step, marks, lines: lines.filter(Boolean).map(([name, points]) => ({ name, points })), ...options });
-  // Rollups that an upgrade has imported have memory only in percent, and no directions.
-  const importedMemory = scalePoints(withoutTimesOf(line('memory'), line('memory', 'bytes')), (entity?.number('memory', 'limit_bytes') ?? 0) / 100).filter(([, value]) => value > 0);
-  const rates = (metric, ...directions) => {
-    const total = withoutTimesOf(line(metric), line(metric, directions[0][1]));
-    return [...directions.map(([name, field]) => [name, line(metric, field)]), total.length > 0 && ['total', total]];
-  };
+  const draw = (title, lines, options) => chart({ title, from, to, step, marks, lines: lines.map(([name, points]) => ({ name, points })), ...options });
+  const rates = (metric, ...directions) => directions.map(([name, field]) => [name, line(metric, field)]);
   return [
     draw('CPU', [['CPU', line('cpu')]], { format: formatPercent, minScale: 2, limits: [[cpus * 100, `limit ${cpus} CPU`]] }),
-    draw('Memory', [['Memory', [...importedMemory, ...line('memory', 'bytes')].sort(([a], [b]) => a - b)]], {
+    draw('Memory', [['Memory', line('memory', 'bytes')]], {
       format: formatBytes, minScale: 4096, binary: true, limits: [[bytes, `limit ${formatBytes(bytes)}`]], detail: (value) => (bytes > 0 ? ` · ${formatPercent(100 * value / bytes)} of ${formatBytes(bytes)}` : ''),
     }),
     draw('Network', rates('network', ['received', 'rx_bytes_s'], ['sent', 'tx_bytes_s']), { format: formatRate, minScale: 1000 }),

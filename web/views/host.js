@@ -127,7 +127,7 @@ export function hostView(name = '') {
     heading(decodeLevel(name), host && [badge(host.level, [host.state, host.detail].filter(Boolean).join(' · ')), host.isStale && removeHostButton(host)], timeRangePicker(range)),
     whenLoaded(overview, ({ containers }) => (!host ? emptyState('There is no such host', link('#/', 'Go to the overview')) : [
       hostProperties(host), entityAlerts(host), card('File systems', fileSystemTable(host)), hostCharts(host, range),
-      el('div', { class: 'columns' }, containerUsage(host, containers.items, range), processTable(host)),
+      el('div', { class: 'columns' }, containerUsage(host, range), processTable(host)),
       card('Containers', containerTable(containers, { host: name })),
     ])),
   ];

@@ -16,7 +16,7 @@ const PAGE_RECORDS = 50;
 const MAX_LIVE_RECORDS = 100;
 const MAX_PREVIEW_CHARS = 300;
 // The topics that AKLight writes itself. They would hide those of applications.
-const INTERNAL = /^(\$|(alerts|actions|brokers|consumers|deliveries|jobs|workers|rollup)(\/|$)|(metrics\/series|(metrics|info|events)\/docker)(\/|$))/;
+const INTERNAL = /^(\$|(alerts|actions|brokers|consumers|deliveries|jobs|workers)(\/|$)|(metrics\/series|(metrics|info|events)\/docker)(\/|$))/;
 
 export const messagesLink = (match) => linkTo(['topics', 'messages'], { match });
 

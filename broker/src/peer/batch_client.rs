@@ -17,7 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::connection::H2Service;
 use super::wire::peer_client::PeerClient;
@@ -40,8 +40,7 @@ impl BatchClient {
     /// Sends a request and waits for its reply. The caller must drop this future after `ttl`.
     ///
     /// # Errors
-    /// `Unimplemented` if the other broker does not accept batches; the request had no effect, and can be sent as a
-    /// unary call. After any other error, the outcome is unknown.
+    /// When the stream fails. The outcome is then unknown.
     pub(super) async fn call(&self, envelope: Envelope, ttl: Duration) -> Result<Reply, Status> {
         let (sender, receiver) = oneshot::channel();
         let request = UnsentRequest { envelope, started: Instant::now(), ttl };
@@ -54,8 +53,7 @@ impl BatchClient {
 
     /// Returns whether the stream has failed. It is not opened again; a new connection is needed.
     pub(super) fn is_broken(&self) -> bool {
-        let state = self.table.state.lock();
-        state.error.as_ref().is_some_and(|status| status.code() != Code::Unimplemented)
+        self.table.state.lock().error.is_some()
     }
 }
 
@@ -155,10 +153,6 @@ async fn run(mut client: PeerClient<H2Service>, table: Arc<CallTable>) {
     let status = match opened {
         Ok(responses) => match read_responses(responses.into_inner(), &table).await {
             Ok(()) => Status::unavailable("the broker ended the stream of calls"),
-            // The stream was accepted, so its requests may have had an effect and must not be sent again.
-            Err(status) if status.code() == Code::Unimplemented => {
-                Status::unknown(status.message())
-            }
             Err(status) => status,
         },
         Err(status) => status,

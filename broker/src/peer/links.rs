@@ -17,8 +17,8 @@ use aklight_net::tls::PeerTls;
 use aklight_store::transport::{PeerError, RpcLane};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::codegen::http::Uri;
-use tonic::{Code, Status};
 
 use super::WIRE_BYTES_MAX;
 use super::batch_client::BatchClient;
@@ -150,11 +150,7 @@ impl PeerLink {
     /// Sends a message and waits for its reply. The caller must drop this future after `ttl`.
     pub(super) async fn call(&self, message: Envelope, ttl: Duration) -> Result<Reply, Status> {
         if let Some(batch_client) = &self.batch_client {
-            match batch_client.call(message.clone(), ttl).await {
-                // The other broker is of the previous release. An upgrade restarts it, which replaces this link.
-                Err(status) if status.code() == Code::Unimplemented => {}
-                result => return result,
-            }
+            return batch_client.call(message, ttl).await;
         }
         let mut client = self.client();
         let response = client.call(message).await?;

@@ -19,8 +19,7 @@
 //!
 //! The limits allow for 10,000 groups. Each group has streams of its own for entries and for forwarded records. Its
 //! heartbeats, votes and read barriers are calls on the control lane, and all those share one stream. With an HTTP/2
-//! stream for each call, every timeout would be a reset, and h2 closes a connection that has too many resets. A broker
-//! of the previous release does not know the shared stream, so it gets unary calls, as on the other lanes.
+//! stream for each call, every timeout would be a reset, and h2 closes a connection that has too many resets.
 //!
 //! # Flow control
 //!

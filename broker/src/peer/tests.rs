@@ -662,15 +662,14 @@ async fn thousands_of_streams_are_opened_and_cancelled_on_one_connection() {
 /// A server that returns the body of each request, and counts what arrives.
 #[derive(Default)]
 struct EchoServer {
-    is_previous_release: bool,
     unary_calls: AtomicUsize,
     batch_streams: AtomicUsize,
     batches: Arc<AtomicUsize>,
 }
 
 impl EchoServer {
-    async fn start(is_previous_release: bool) -> (Arc<Self>, Peer) {
-        let server = Arc::new(Self { is_previous_release, ..Self::default() });
+    async fn start() -> (Arc<Self>, Peer) {
+        let server = Arc::new(Self::default());
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let service = PeerServer::from_arc(server.clone());
@@ -718,9 +717,6 @@ impl peer_server::Peer for EchoServer {
         request: Request<Streaming<Batch>>,
     ) -> Result<Response<Self::CallsStream>, Status> {
         self.batch_streams.fetch_add(1, Ordering::SeqCst);
-        if self.is_previous_release {
-            return Err(Status::unimplemented(""));
-        }
         let batches = self.batches.clone();
         let responses = request.into_inner().map(move |batch| {
             batches.fetch_add(1, Ordering::SeqCst);
@@ -767,7 +763,7 @@ fn unused_link(broker: &TestServer) -> Arc<PeerLink> {
 
 #[tokio::test]
 async fn concurrent_requests_share_batches_and_one_stream() {
-    let (server, peer) = EchoServer::start(false).await;
+    let (server, peer) = EchoServer::start().await;
     let transport = GrpcTransport::default();
     for _ in 0..2 {
         assert_echoed(&transport, &peer, 1000).await;
@@ -786,18 +782,6 @@ async fn ready_responses_share_batches() {
     let (batches, responses) = read_batches(opened.into_inner()).await;
     assert_eq!(responses.len(), 1000);
     assert!(batches <= 100, "{batches} batches");
-}
-
-#[tokio::test]
-async fn a_broker_of_the_previous_release_gets_unary_calls() {
-    let (server, peer) = EchoServer::start(true).await;
-    let transport = GrpcTransport::default();
-    // The first calls are made before the sender knows the release.
-    for _ in 0..2 {
-        assert_echoed(&transport, &peer, 100).await;
-    }
-    assert_eq!(server.unary_calls.load(Ordering::SeqCst), 200);
-    assert_eq!(server.batch_streams.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]

@@ -431,11 +431,11 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     // The topic of such an instance is truncated before the host's name.
     let [own, foreign] = ["web1", "db1"].map(|it| format!("{}@{it}:80", "container".repeat(6)));
     let topics = ["metrics/docker/web1/c/cpu", "info/docker/web1/c", "events/docker/web1/c"];
-    let topics = topics.into_iter().chain(["rollup/5m/metrics/docker/web1/cpu"]).map(plain);
+    let topics = topics.into_iter().map(plain);
     for line in topics.chain(["web1", "web1:9100", "c@web1:80", &own].map(sample)) {
         assert!(client.request(&line).starts_with("ACK|"), "{line}");
     }
-    let topics = ["info/docker/db1", "metrics/docker/db1/cpu", "rollup/1m/metrics/docker/db1/cpu"];
+    let topics = ["info/docker/db1", "metrics/docker/db1/cpu"];
     let samples = ["db1", "web10:9100", "web1@db1:80", "myweb1:80", &foreign].map(sample);
     let forged = line(&series("db1"), &series(&own));
     for line in topics.map(plain).into_iter().chain(samples).chain([forged]) {

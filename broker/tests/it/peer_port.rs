@@ -20,6 +20,24 @@ const GROUPS: u32 = 5;
 const UNKNOWN_BROKER: u64 = 99;
 
 #[test]
+fn every_message_of_another_protocol_version_is_refused() {
+    let cluster = Cluster::start(3, TWO_PARTITIONS);
+    let member = TestPeerClient::new(cluster_id(&cluster));
+    let target = peers(&cluster).into_iter().find(|peer| peer.id.0 == 1).expect("broker 1");
+
+    for kind in rpc_kinds() {
+        let current = member.envelope(2, 1, 0, kind, b"");
+        for version in [1, current.version - 1, current.version + 1] {
+            let mut message = current.clone();
+            message.version = version;
+
+            let error = member.call(&target, message).expect_err("refused").to_string();
+            assert!(error.contains("run the same release on both"), "{kind:?}: {error}");
+        }
+    }
+}
+
+#[test]
 fn a_non_member_learns_nothing_and_changes_nothing() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let id = cluster_id(&cluster);

@@ -234,30 +234,6 @@ fn late_and_future_samples_are_found() {
 }
 
 #[test]
-fn the_hourly_rollups_of_an_earlier_release_are_in_charts_and_not_in_promql() {
-    let (_dir, broker) = start_broker(&[]);
-    let (mut client, ms) = (broker.connect(), hour_start_ms() - 9 * HOUR_MS);
-    let hours = json!({"value": [1, 2], "min": [0, 0], "max": [7, 8], "count": [9, 9]});
-    produce(
-        &mut client,
-        "rollup/30d/metrics/shop/orders",
-        &json!({"ts": ms, "unit": "", "hours": hours}),
-    );
-    let history = json(
-        broker.http,
-        &format!("/api/history?match=metrics/%23&from={}&points=100", ms - 50 * HOUR_MS),
-    );
-    assert_eq!(
-        history["series"][0]["points"],
-        json!([[ms, 1.0, 0.0, 7.0], [ms + HOUR_MS, 2.0, 0.0, 8.0]])
-    );
-    assert_eq!(
-        instant_query(broker.http, "count_over_time({__name__!=''}[1d])", now_ms()),
-        [0.0; 0]
-    );
-}
-
-#[test]
 fn samples_outlive_their_records() {
     let (dir, broker) = start_broker(&TWO_SEGMENTS);
     let (mut client, ms) = (broker.connect(), now_ms());
@@ -413,10 +389,9 @@ fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
     let (_dir, broker) = start_broker(&[]);
     let ms = hour_start_ms();
     let mut client = broker.connect();
-    for (value, job, unit) in [(1, "shop", 0), (2, "bank", 0), (3, "shop", 100_000)] {
-        let labels = json!({"job": job, "n": value.to_string()});
-        let payload = json!({"ts": ms, "value": value, "metric": "m", "unit": "s".repeat(unit), "labels": labels});
-        produce(&mut client, &format!("metrics/series/shop/-/m/{value}"), &payload);
+    for (value, job, length) in [(1, "shop", 1), (2, "bank", 2), (3, "shop", 100_000)] {
+        let field = format!("m{{n=\"{}\"}}", "n".repeat(length));
+        produce(&mut client, "metrics/series/shop/-", &json!({"ts": ms, "job": job, field: value}));
     }
     assert_eq!(instant_query(broker.http, "m", ms), [1.0]);
 }

@@ -73,8 +73,7 @@ impl<'a> RecordAttributes<'a> {
         BodyReader(rest).varint().map(u64::cast_signed)
     }
 
-    /// Returns these attributes with a timestamp, encoded in `buffer`. Releases before format version 6 cannot read
-    /// them.
+    /// Returns these attributes with a timestamp, encoded in `buffer`.
     #[must_use]
     pub fn with_timestamp(self, time_ms: i64, buffer: &mut Vec<u8>) -> RecordAttributes<'_> {
         buffer.clear();
@@ -94,8 +93,7 @@ impl<'a> RecordAttributes<'a> {
         BodyReader(self.after_timestamp()).varint()
     }
 
-    /// Returns these attributes with the branch of a transaction, encoded in `buffer`. Releases before format version
-    /// 10 cannot read them.
+    /// Returns these attributes with the branch of a transaction, encoded in `buffer`.
     #[must_use]
     pub fn with_branch(self, branch: u64, buffer: &mut Vec<u8>) -> RecordAttributes<'_> {
         buffer.clear();

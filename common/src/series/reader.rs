@@ -1,6 +1,5 @@
-//! Reads the records of a source, and those that earlier releases wrote for single samples.
+//! Reads the records of a source.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, MapAccess, Visitor};
@@ -9,11 +8,11 @@ use serde_json::value::RawValue;
 
 use super::writer::HEADER_FIELDS;
 use super::{
-    MetricMetadata, MetricType, OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, json_float,
-    level_value, normalize, parts, put_field, series_topic, source, source_topic,
+    OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, json_float, level_value, normalize, source,
+    source_topic,
 };
 use crate::histogram::Histogram;
-use crate::labels::{Labels, NAME, ParsedLabel, parse_text};
+use crate::labels::{Labels, ParsedLabel, parse_text};
 use crate::sample::Value;
 
 /// A record below `metrics/series/`.
@@ -23,27 +22,10 @@ pub struct SeriesRecord {
     pub header: RecordHeader,
     /// The topic to which the series belong. Permissions apply to it.
     pub source_topic: String,
-    /// Whether an earlier release has written the record to a series topic.
-    pub is_single_sample: bool,
     /// The names of all fields.
     fields: String,
     /// For each sample, the end of its name in `fields`, and its value if that is valid.
     samples: Vec<(usize, Option<Value>)>,
-}
-
-/// The payload of a series topic.
-#[derive(Deserialize)]
-struct SingleSample {
-    ts: Option<i64>,
-    #[serde(with = "json_float")]
-    value: f64,
-    metric: String,
-    #[serde(default)]
-    unit: String,
-    #[serde(default)]
-    r#type: MetricType,
-    #[serde(default)]
-    labels: Labels,
 }
 
 impl SeriesRecord {
@@ -51,9 +33,6 @@ impl SeriesRecord {
     /// Permissions are checked only for the topic, so a client could otherwise forge the series of another client.
     #[must_use]
     pub fn parse(topic: &str, payload: &[u8]) -> Option<Self> {
-        if parts(topic).is_some() {
-            return Self::from_single_sample(topic, serde_json::from_slice(payload).ok()?);
-        }
         let mut record = Self { fields: String::with_capacity(payload.len()), ..Self::default() };
         let mut json = serde_json::Deserializer::from_str(std::str::from_utf8(payload).ok()?);
         json.deserialize_map(&mut record).and_then(|()| json.end()).ok()?;
@@ -73,27 +52,6 @@ impl SeriesRecord {
             }
         }
         (source_topic(job, instance) == *topic).then_some(record)
-    }
-
-    fn from_single_sample(topic: &str, sample: SingleSample) -> Option<Self> {
-        let SingleSample { ts, value, metric, unit, r#type, labels } = sample;
-        let labels = Some(labels)
-            .filter(|_| metric.len() + unit.len() < super::LABELS_BYTES_MAX)?
-            .with(NAME, &metric);
-        if parts(&series_topic(&labels))?[..3] != parts(topic)?[..3] {
-            return None;
-        }
-        let [job, instance] = ["job", "instance"].map(|name| labels.get(name).to_owned());
-        let metadata = Some((metric, MetricMetadata { r#type, unit, help: String::new() }));
-        let metadata = BTreeMap::from_iter(metadata.filter(|it| it.1 != MetricMetadata::default()));
-        let mut fields = String::new();
-        put_field(&mut fields, labels.iter());
-        let source_topic = source_topic(&job, &instance);
-        let (header, samples) = (
-            RecordHeader { ts, job, instance, metadata, ..RecordHeader::default() },
-            vec![(fields.len(), Some(value.into()))],
-        );
-        Some(Self { header, source_topic, is_single_sample: true, fields, samples })
     }
 
     /// Returns the name of each field that is a sample, and its value if that is valid.

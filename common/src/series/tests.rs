@@ -42,8 +42,6 @@ fn a_series_has_the_documented_topics_and_payloads() {
     assert_eq!(single, "metrics/series/shop/web1:8080/orders_total/8e6b3b30929e8941");
     assert_eq!([source(&topic), source(&single)], [Some("shop/web1:8080"); 2]);
     assert_eq!(display_name(&single).as_deref(), Some("orders_total of shop on web1:8080"));
-    let earlier = br#"{"ts":7,"value":42.0,"interval_ms":15000,"unit":"","metric":"orders_total","type":"counter","labels":{"instance":"web1:8080","job":"shop","town":"Ipoh"}}"#;
-    assert_eq!(read(&single, earlier), read(&topic, &payloads[0]));
     let truncated = |job: &str| source_topic(job, "a b").replace(&"j".repeat(32), "…");
     assert_eq!(truncated(&"j".repeat(33)), "metrics/series/…j/a%20b");
     assert_eq!(truncated(&"j".repeat(34)), "metrics/series/…j~/a%20b");
@@ -54,13 +52,7 @@ fn a_series_has_the_documented_topics_and_payloads() {
 fn a_payload_cannot_name_another_source_and_an_invalid_sample_hides_no_other() {
     let topic = "metrics/series/a/b";
     assert_eq!(read(topic, br#"{"job":"other","up":1}"#), None);
-    assert_eq!(
-        read(
-            &format!("{topic}/up/0"),
-            br#"{"value":1,"metric":"up","labels":{"job":"x","instance":"b"}}"#
-        ),
-        None
-    );
+    assert_eq!(read(&format!("{topic}/up/0"), br#"{"up":1}"#), None);
     let payload = br#"{"up{job=\"other\"}":1,"x{__topic__=\"t\"}":1,"a b":1,"list":[1],"text":"no","h":{"schema":99},"good":2}"#;
     let labels = Labels::new([(NAME, "good"), ("job", "a"), ("instance", "b")]);
     assert_eq!(read(topic, payload), Some(vec![(labels, 2.0_f64.to_bits())]));
@@ -94,8 +86,6 @@ proptest! {
         prop_assert!(sources.matches(&source_topic(&job, &instance)));
         let bits = if value.is_nan() && !crate::sample::is_stale(value) { f64::NAN } else { value }.to_bits();
         let (topic, payloads) = write(&labels, &[value]);
-        prop_assert_eq!(read(&topic, &payloads[0]), Some(vec![(labels.clone(), bits)]));
-        let single = sample_payload(&labels, 7, &value.into(), &MetricMetadata::default());
-        prop_assert_eq!(read(&series_topic(&labels), &single), Some(vec![(labels, bits)]));
+        prop_assert_eq!(read(&topic, &payloads[0]), Some(vec![(labels, bits)]));
     }
 }

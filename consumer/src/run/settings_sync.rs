@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval after a refused login. Brokers limit the rate of failed logins, and the lease needs them more.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The interval if the broker is too old, or the key lacks a permission. Each denial is an entry in the audit log.
+/// The interval if the key lacks a permission. Each denial is an entry in the audit log.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The report is stored again after this time, because retention deletes its record.
@@ -303,14 +303,12 @@ impl SettingsPoller {
 
     /// Returns the time until the next attempt.
     fn on_error(&mut self, error: &ClientError) -> Duration {
-        match error.code() {
-            Some(ErrorCode::BadCommand) => return REFUSED_INTERVAL,
-            Some(ErrorCode::Forbidden) => {
-                self.log_once(format!("the stored channels and rules are not used: {error}"));
-                return REFUSED_INTERVAL;
-            }
-            _ => debug!(%error, "cannot read the stored settings"),
+        if error.code() == Some(ErrorCode::Forbidden) {
+            self.log_once(format!("the stored channels and rules are not used: {error}"));
+            return REFUSED_INTERVAL;
         }
+
+        debug!(%error, "cannot read the stored settings");
         self.client = None;
         self.config.brokers.rotate_left(1);
         if matches!(error, ClientError::Login { .. }) { LOGIN_BACKOFF } else { POLL_INTERVAL }

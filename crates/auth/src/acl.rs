@@ -45,10 +45,7 @@ const ROLES: [(&str, &[&str]); 4] = [
         ],
     ),
     ("viewer", &["read #"]),
-    (
-        "producer",
-        &["write metrics/#", "write info/#", "write events/#", "write rollup/#", "producer *"],
-    ),
+    ("producer", &["write metrics/#", "write info/#", "write events/#", "producer *"]),
     (
         "consumer",
         &[
@@ -154,12 +151,6 @@ impl AclEntry {
 }
 
 impl PermissionGrant {
-    /// Whether this is a permission `machine NAME`, which older releases cannot read.
-    #[must_use]
-    pub const fn is_host(&self) -> bool {
-        matches!(self.0, GrantKind::Entry(AclEntry::Host(_)))
-    }
-
     fn entries(&self) -> Vec<AclEntry> {
         match &self.0 {
             GrantKind::Role(_, entries) => {

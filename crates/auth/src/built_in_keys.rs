@@ -2,13 +2,9 @@
 //!
 //! Monitoring stops without them. So they cannot be deleted, lose their role, or get limits. They can be renewed,
 //! because that is how a leaked key is revoked. A broker that knows the key files then updates them.
-//!
-//! Older releases allowed all of these changes. A key that was deleted or has lost its role is restored with a new
-//! secret, so that the holders of the old secret gain nothing.
 
 use crate::account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY};
 use crate::authenticator::Authenticator;
-use crate::directory::DirectoryChange;
 use crate::error::AuthError;
 
 /// The ids of the built-in keys. Each key has the role of the same name.
@@ -32,10 +28,10 @@ impl Account {
         let problem = match new {
             _ if !self.is_built_in() => return Ok(()),
             None => format!("cannot be deleted; `aklight keys renew {name}` revokes its secret"),
-            Some(new) if self.has_own_role() && !new.has_own_role() => {
+            Some(new) if !new.has_own_role() => {
                 format!("must keep the role {name}; add another key for other permissions")
             }
-            Some(new) if ![self.limits, AccountLimits::default()].contains(&new.limits) => {
+            Some(new) if new.limits != AccountLimits::default() => {
                 "cannot have limits; add another key for clients that need them".to_owned()
             }
             Some(_) => return Ok(()),
@@ -47,22 +43,6 @@ impl Account {
 }
 
 impl Authenticator {
-    /// Returns the change that restores the built-in key `id`. Returns `None` if the key is intact, if a user has its
-    /// name, or if this broker has no secret or has not loaded the accounts yet.
-    #[must_use]
-    pub fn built_in_repair(&self, id: &str) -> Option<DirectoryChange> {
-        let directory = self.state.snapshot().directory.filter(|_| self.state.has_secret)?;
-        let old = directory.account(id);
-        // A limited administrator who has created the key can see its secret.
-        let is_intact = |key: &Account| key.has_own_role() && key.created_by.is_none();
-        if old.is_some_and(|old| !old.is_built_in() || is_intact(old)) {
-            return None;
-        }
-        let mut account = Account::built_in(id).revised();
-        account.rotate_credentials();
-        Some(DirectoryChange::Put { account, replaces: old.map(|old| old.revision) })
-    }
-
     /// Returns the current value of the built-in key `id`, if `stored` is another value of that key. Both have the form
     /// `id.secret`.
     #[must_use]

@@ -36,9 +36,6 @@ impl HostScope {
             format!("metrics/docker/{name}/#"),
             format!("info/docker/{name}/+"),
             format!("events/docker/{name}/+"),
-            // The producers of earlier releases still send these.
-            format!("rollup/1m/metrics/docker/{name}/#"),
-            format!("rollup/5m/metrics/docker/{name}/#"),
         ];
         patterns.into_iter().flat_map(|text| Pattern::new(&text))
     }

@@ -95,26 +95,16 @@ fn is_forbidden<T>(result: Result<T, AuthError>) -> bool {
 }
 
 #[tokio::test]
-async fn a_built_in_key_that_an_older_release_deleted_is_restored_with_a_new_secret() {
-    for is_added_again in [false, true] {
-        let mut broker = Fixture::new();
-        let mut stale = broker.key("consumer");
-        assert!(broker.authenticator.built_in_repair("consumer").is_none());
-        let result = broker.root().delete_account(Key, "consumer");
-        assert!(matches!(result, Err(AuthError::Conflict(_))));
-        broker.apply(Ok(DirectoryChange::Delete { name: "consumer".to_owned(), replaces: 0 }));
-        if is_added_again {
-            broker.add(Key, "consumer", &["viewer"]).await;
-            stale = broker.key("consumer");
-        }
-        broker.apply(Ok(broker.authenticator.built_in_repair("consumer").expect("a repair")));
-        assert!(broker.authenticator.built_in_repair("consumer").is_none());
-        assert!(is_unauthorized(broker.authenticate_text(&stale)));
-        let current = broker.authenticator.built_in_replacement("consumer", &stale).expect("a key");
-        assert!(broker.authenticate_text(&current).is_ok());
-        for unchanged in [current.as_str(), "other.key", ""] {
-            assert_eq!(broker.authenticator.built_in_replacement("consumer", unchanged), None);
-        }
+async fn a_built_in_key_is_not_deleted_and_only_its_stale_values_are_replaced() {
+    let broker = Fixture::new();
+    let result = broker.root().delete_account(Key, "consumer");
+    assert!(matches!(result, Err(AuthError::Conflict(_))));
+
+    let current =
+        broker.authenticator.built_in_replacement("consumer", "consumer.stale").expect("a key");
+    assert!(broker.authenticate_text(&current).is_ok());
+    for unchanged in [current.as_str(), "other.key", ""] {
+        assert_eq!(broker.authenticator.built_in_replacement("consumer", unchanged), None);
     }
 }
 

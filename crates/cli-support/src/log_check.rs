@@ -27,6 +27,7 @@ use std::sync::Arc;
 use aklight_common::RaftIndex;
 use aklight_common::clock::SystemClock;
 use aklight_log::{Disk, EntryDigest, EntryScanner, RealDisk, VerifyReport};
+use aklight_store::data_dir::check_format;
 use aklight_store::inspect::{FileReport, LogInventory, verify_files};
 use aklight_store::transport::committed_index;
 use anyhow::{Context, bail};
@@ -59,12 +60,14 @@ struct Replica {
 /// Checks the logs in `dirs`, and adds each problem to `findings`.
 ///
 /// # Errors
-/// Returns an error if a directory holds no log or cannot be listed. It is then unknown whether the logs are intact.
+/// Returns an error if a directory holds no log, cannot be listed, or has a format that this release does not read. It is
+/// then unknown whether the logs are intact.
 pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckStats> {
     let disk = RealDisk;
     let mut stats = CheckStats::default();
     let mut groups: BTreeMap<String, Vec<Replica>> = BTreeMap::new();
     for dir in dirs {
+        check_format(&disk, dir)?;
         for (name, log_dir) in list_logs(dir, &read_inventory(dir))? {
             let Some((verified, base)) = verify_log(&log_dir)? else { continue };
             stats.logs += 1;

@@ -112,12 +112,8 @@ async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> 
 async fn delete_offsets(client: &mut Client, id: &str) -> anyhow::Result<bool> {
     match client.forget_consumer(id).await {
         Ok(()) => Ok(true),
-        // No consumer has this name, or the broker's release does not support this command.
-        Err(ClientError::Rejected(error))
-            if matches!(error.code, ErrorCode::NotRegistered | ErrorCode::BadCommand) =>
-        {
-            Ok(false)
-        }
+        // No consumer has this name.
+        Err(ClientError::Rejected(error)) if error.code == ErrorCode::NotRegistered => Ok(false),
         Err(error) => Err(error.into()),
     }
 }

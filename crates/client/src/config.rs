@@ -92,8 +92,7 @@ pub struct ClientConfig {
     pub request_timeout: Duration,
     /// The maximum length of a line that the brokers accept, in bytes without its newline.
     pub line_bytes_max: usize,
-    /// Whether the client requests the headers of records. A broker whose release does not support headers sends the
-    /// records without them.
+    /// Whether the client requests the headers of records.
     pub include_headers: bool,
 }
 

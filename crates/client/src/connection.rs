@@ -141,11 +141,7 @@ impl Client {
         }
         self.ping().await?;
         if self.config.include_headers {
-            match self.request_ok(&Command::Headers).await {
-                // This error is ignored, because it only means that the broker is too old to know the HEADERS command.
-                Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => {}
-                result => result?,
-            }
+            self.request_ok(&Command::Headers).await?;
         }
         self.config.request_timeout = saved_timeout;
         Ok(())
@@ -258,15 +254,12 @@ impl Client {
         Ok(FetchResponse { messages, next })
     }
 
-    /// Makes later fetches of this connection set [`Message::time_ms`], unless the broker's release is too old for that.
+    /// Makes later fetches of this connection set [`Message::time_ms`].
     ///
     /// # Errors
     /// Returns an error if no reply arrives.
     pub async fn request_timestamps(&mut self) -> Result<(), ClientError> {
-        match self.request_ok(&Command::Timestamps).await {
-            Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => Ok(()),
-            result => result,
-        }
+        self.request_ok(&Command::Timestamps).await
     }
 
     /// Sends a FETCH and calls `on_line` with each line of the reply, as [`Self::request_list`] does. Returns the
@@ -445,7 +438,7 @@ impl Client {
     /// Returns the broker's time, in Unix milliseconds.
     ///
     /// # Errors
-    /// Returns an error if the broker rejects the request or no reply arrives. Older brokers always reject it.
+    /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn time_ms(&mut self) -> Result<u64, ClientError> {
         let mut time_ms = 0;
         let on_reply = |reply: &Reply<'_>| match reply {

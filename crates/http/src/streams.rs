@@ -91,7 +91,7 @@ pub(crate) async fn list(
 /// These records stay where they are.
 #[utoipa::path(post, path = "/streams", request_body = NewStream,
     responses((status = 201, description = "The new stream, which accepts records", body = StreamView),
-        (status = 409, description = "The name exists, a claim conflicts, a quota is used up, or a broker is too old")))]
+        (status = 409, description = "The name exists, a claim conflicts, or a quota is used up")))]
 pub(crate) async fn create(
     AuthenticatedStore(store): AuthenticatedStore,
     _: Query<NoQuery>,

@@ -232,7 +232,6 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
         _ => number(given, effective),
     };
     let default = |value: &str| (value.to_owned(), false);
-    let timestamps = if client.handle.supports_streams() { "CreateTime" } else { "LogAppendTime" };
     let has_cleanup = given.cleanup != CleanupPolicy::default();
     let entries = [
         ("cleanup.policy", (given.cleanup.as_str().to_owned(), has_cleanup)),
@@ -253,7 +252,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
         ),
         ("compression.type", default("uncompressed")),
         ("max.message.bytes", default(&LINE_BYTES_MAX.to_string())),
-        ("message.timestamp.type", default(timestamps)),
+        ("message.timestamp.type", default("CreateTime")),
         ("min.insync.replicas", default(&majority(stream.replicas).to_string())),
         ("unclean.leader.election.enable", default("false")),
     ];

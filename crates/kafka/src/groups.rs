@@ -171,7 +171,7 @@ pub(super) async fn find_coordinator(
     // Of a transactional producer's requests, only this one has a response that can give the reason for a refusal.
     let allowed = async {
         let Some(id) = transactional_id else { return Ok(()) };
-        let transaction = client.handle.transaction(id, &|| true).await?;
+        let transaction = client.handle.transaction(id, &|| true)?;
         transaction.check_space().await.map_err(|error| match error {
             StoreError::Refused(text) => StoreError::Invalid(text),
             error => error,

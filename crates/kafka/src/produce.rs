@@ -35,7 +35,6 @@ use super::error::{
 use super::login::decode;
 use super::produce_cache::{CachedTopic, ProduceCache};
 use super::server::{KafkaClient, LARGE_BYTES};
-use super::time_search::uses_log_append_time;
 use super::topics::{partition_at, refresh};
 
 /// The maximum size of a request's records when they are stored, in bytes. They may all go into one batch of the log,
@@ -257,7 +256,6 @@ async fn route<'a>(
     pending: &mut PendingProduce,
 ) -> Vec<RoutedBatch<'a>> {
     let handle = &client.handle;
-    let enabled = handle.enable_client_states().await.map_err(KafkaError::from);
     cache.refresh(handle);
     let mut batches = Vec::with_capacity(requests.len());
     let (mut refreshed, mut refreshed_transactions): (Option<Result<(), KafkaError>>, _) =
@@ -268,7 +266,7 @@ async fn route<'a>(
             request;
         let transactional_id = transactional_id.map(Arc::<str>::from);
         let allowed = match acks {
-            -1..=1 => enabled.clone(),
+            -1..=1 => Ok(()),
             _ => Err(KafkaError::new(INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1")),
         };
         let (request, topic_count) = (pending.requests.len(), topics.len());
@@ -280,7 +278,7 @@ async fn route<'a>(
             let shared_name = topic.as_ref().map_or_else(|_| name.into(), |it| it.name.clone());
             pending.topics.push((shared_name, partitions.len()));
             for ProducePartition { index, batch } in partitions {
-                let mut destination = find_destination(client, &topic, index);
+                let mut destination = find_destination(&topic, index);
                 // The client may know the topic or the partition from a broker that is further ahead.
                 if destination.as_ref().is_err_and(|it| it.code == UNKNOWN_TOPIC_OR_PARTITION) {
                     if refreshed.is_none() {
@@ -289,7 +287,7 @@ async fn route<'a>(
                         topic = cache.topic(client, name);
                     }
                     let caught_up = refreshed.clone().unwrap_or(Ok(()));
-                    destination = caught_up.and_then(|()| find_destination(client, &topic, index));
+                    destination = caught_up.and_then(|()| find_destination(&topic, index));
                 }
                 let producer = ProducedBatch::transactional_producer(batch);
                 if transactional_id.is_some() || producer.is_some() {
@@ -336,7 +334,6 @@ fn retriable(reason: &str) -> KafkaError {
 }
 
 fn find_destination(
-    client: &KafkaClient,
     topic: &Result<Arc<CachedTopic>, KafkaError>,
     index: i32,
 ) -> Result<Destination, KafkaError> {
@@ -345,7 +342,7 @@ fn find_destination(
         topic: topic.clone(),
         partition: partition_at(layout, index)?,
         requires_key: layout.is_compacted && layout.is_exclusive,
-        uses_log_append_time: uses_log_append_time(&client.handle, layout),
+        uses_log_append_time: layout.uses_log_append_time,
         transaction: None,
     })
 }

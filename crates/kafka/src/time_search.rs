@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_store::reading::IsolationLevel;
-use aklight_store::{CreateTimeRange, StoreHandle, TopicLayout};
+use aklight_store::{CreateTimeRange, StoreHandle};
 use parking_lot::Mutex;
 
 use super::codec::batch::NO_TIMESTAMP;
@@ -28,12 +28,6 @@ const READ_BYTES: usize = 256 << 10;
 
 /// The maximum number of ranges of a partition, which take 96 KiB. At this limit, the size of a range is doubled.
 const RANGES_MAX: usize = 4096;
-
-/// Whether clients get the broker's timestamps for a topic (`LogAppendTime`) instead of the producers' (`CreateTime`).
-/// That is so for all topics while a broker runs a release that cannot read producers' timestamps.
-pub(super) fn uses_log_append_time(handle: &StoreHandle, layout: &TopicLayout) -> bool {
-    layout.uses_log_append_time || !handle.supports_streams()
-}
 
 /// Consecutive ranges of one partition's offsets. No record before the first one can be read.
 #[derive(Default)]

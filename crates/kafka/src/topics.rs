@@ -23,7 +23,6 @@ use super::error::{
     TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::server::{KafkaClient, node_id};
-use super::time_search::uses_log_append_time;
 use super::topic_names::{NAME_BYTES_MAX, to_kafka_name, to_pattern};
 
 /// Kafka's value for the field `authorized_operations` when the broker has not computed it.
@@ -53,8 +52,6 @@ pub(super) fn exists(client: &KafkaClient, pattern: &Pattern) -> bool {
     pattern.as_literal().is_none_or(|topic| {
         IMPLICIT_PREFIXES.iter().any(|prefix| topic.starts_with(*prefix))
             || client.handle.is_known_topic(topic)
-            // No topic can be created while a broker runs a release without streams.
-            || !client.handle.supports_streams()
     })
 }
 
@@ -123,7 +120,7 @@ fn look_up(
             id,
             is_exclusive: layout.is_exclusive,
             is_deleted: layout.stream.is_none() && client.handle.is_deleted_partition(id),
-            uses_log_append_time: uses_log_append_time(&client.handle, layout),
+            uses_log_append_time: layout.uses_log_append_time,
         })
     };
     indexes.map(find).collect()
@@ -177,11 +174,6 @@ async fn find_topics(
     names: List<'_, &str>,
     auto_create: bool,
 ) -> Vec<(String, Result<Pattern, ErrorCode>)> {
-    if auto_create && names.len() > 0 && !client.handle.supports_streams() {
-        // A new cluster enables streams a moment after its start. A topic that is written before that would stay in the
-        // stream `default`. The error is ignored, because the same is intended while a broker runs an older release.
-        drop(Box::pin(client.handle.enable_streams()).await);
-    }
     let (mut topics, mut missing) = (Vec::new(), BTreeSet::new());
     for name in names {
         let pattern = authorize_use(client, name).map_err(|error| error.code);

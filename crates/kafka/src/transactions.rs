@@ -80,7 +80,7 @@ impl KafkaClient {
         request: impl AsyncFnOnce(TransactionHandle<'_>) -> Result<T, TransactionError>,
     ) -> Result<T, ErrorCode> {
         let guard = || self.check_coordinator().is_ok() && !is_superseded();
-        let result = match self.handle.transaction(id, &guard).await {
+        let result = match self.handle.transaction(id, &guard) {
             // A former coordinator can still write, through its successor, which would not know of this connection.
             Ok(transaction) => match request(transaction).await {
                 Ok(_) if self.check_coordinator().is_err() => Err(TransactionError::NotCoordinator),

@@ -5,10 +5,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::queue::{QueueName, Receipt, TOPIC_PREFIX};
+use aklight_common::queue::{QueueName, Receipt};
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_protocol::wire::{Command, ErrorCode, Line, LineDecoder, WireError};
-use aklight_store::{PERMIT_BYTES, StoreError, StoreHandle, permits};
+use aklight_store::{PERMIT_BYTES, StoreHandle, permits};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -66,11 +66,6 @@ pub(super) struct CommandReader {
     budget_permits: u32,
     // The name of the producer that registered on this connection.
     producer: Option<Box<str>>,
-    // The cached result of checking whether the cluster accepts records with headers, a null key or a null payload. A
-    // failed check can take seconds, so an error is cached too, but only until the next read from the socket.
-    headers_allowed: Option<Result<(), WireError>>,
-    // The cached result of checking whether the cluster accepts queue messages. It works like `headers_allowed`.
-    queues_allowed: Option<Result<(), WireError>>,
     run: ProducePipelineBuilder,
     pub(super) retry_order: RetryOrderGuard,
     permit: Arc<ConnectionPermit>,
@@ -103,8 +98,6 @@ impl CommandReader {
             budget: Arc::new(Semaphore::new(budget_bytes.div_ceil(PERMIT_BYTES))),
             budget_permits,
             producer: None,
-            headers_allowed: None,
-            queues_allowed: None,
             run: ProducePipelineBuilder::new(store.writer()),
             retry_order: RetryOrderGuard::default(),
             permit,
@@ -228,8 +221,6 @@ impl CommandReader {
             }
         }
         self.end_run().await?;
-        self.headers_allowed.take_if(|allowed| allowed.is_err());
-        self.queues_allowed.take_if(|allowed| allowed.is_err());
         // `run` still holds the bytes of the last socket read. They are replaced with an empty buffer, so that an idle
         // connection does not keep that memory.
         self.run.read_from(&Bytes::new());
@@ -238,18 +229,17 @@ impl CommandReader {
 
     /// Decodes a line. If it is a PRODUCE or PRODUCE_ONCE, adds its record to `self.run`, which collects the records of
     /// the current socket read. Any other command is returned to the caller, and so is a record that may have to wait
-    /// until the cluster allows queues. This function is not async, because most lines are records that need not wait.
+    /// for its turn. This function is not async, because most lines are records that need not wait.
     #[inline]
     fn process_record<'l>(&mut self, line: &'l [u8]) -> Option<Result<Command<'l>, WireError>> {
         let command = Command::decode(line);
         match &command {
-            Ok(record @ Command::Produce { topic, .. }) if !self.may_wait(topic) => {
+            Ok(record @ Command::Produce { .. }) => {
                 self.run.add(line, record, None);
                 None
             }
             Ok(record @ Command::ProduceOnce { topic, sequence, .. })
-                if !self.may_wait(topic)
-                    && !self.run.writer.is_moving(topic)
+                if !self.run.writer.is_moving(topic)
                     && self.retry_order.try_admit(*sequence, self.run.writer.streams_version()) =>
             {
                 self.run.add(line, record, self.producer.as_deref());
@@ -257,13 +247,6 @@ impl CommandReader {
             }
             _ => Some(command),
         }
-    }
-
-    /// Whether a record of this topic may need the slow check that the cluster supports queues
-    /// (`Self::check_supported`). The topics of queues begin with `$`. For speed, only that first byte is compared.
-    #[inline]
-    fn may_wait(&self, topic: &str) -> bool {
-        topic.as_bytes().first() == Some(&b'$') && !matches!(self.queues_allowed, Some(Ok(())))
     }
 
     async fn process_command(
@@ -281,23 +264,12 @@ impl CommandReader {
         }
         self.permit.mark_valid();
         let record = match &command {
-            Command::Produce { topic, .. } => Some((*topic, None, false)),
-            Command::ProduceOnce { topic, sequence, .. } => Some((*topic, Some(*sequence), false)),
-            Command::ProduceWith { options, topic, .. } => {
-                Some((*topic, options.sequence, !options.attributes.get().is_none()))
-            }
+            Command::ProduceOnce { topic, sequence, .. } => Some((*topic, Some(*sequence))),
+            Command::ProduceWith { options, topic, .. } => Some((*topic, options.sequence)),
             _ => None,
         };
-        if let Some((topic, sequence, has_attributes)) = record {
-            let is_accepted = sequence.is_none() || self.producer.is_some();
-            let is_message = topic.starts_with(TOPIC_PREFIX);
-            if is_accepted
-                && (is_message || has_attributes)
-                && let Err(error) = self.check_supported(topic, is_message).await?
-            {
-                return self.queue_error(error).await;
-            }
-            if is_accepted
+        if let Some((topic, sequence)) = record {
+            if self.producer.is_some()
                 && let Some(sequence) = sequence
                 && let Err(error) = self.check_order(topic, sequence).await?
             {
@@ -338,35 +310,6 @@ impl CommandReader {
             drop(self.budget.acquire_many(self.budget_permits).await);
         }
         Ok(self.retry_order.admit(sequence, streams_version))
-    }
-
-    /// Makes sure that the cluster can store a queue message (if `is_message`) or a record with headers (otherwise).
-    /// The inner error is the reply to that record.
-    async fn check_supported(
-        &mut self,
-        topic: &str,
-        is_message: bool,
-    ) -> Result<Result<(), WireError>, ConnectionClosed> {
-        if let Some(allowed) = self.allowed(is_message) {
-            return Ok(allowed.clone());
-        }
-        // The first such record may have to wait for the other brokers. `end_run` passes the earlier records to their
-        // partitions now, so that they are not delayed too.
-        self.end_run().await?;
-        let allowed = if is_message {
-            Box::pin(self.store.enable_queues(topic)).await
-        } else {
-            Box::pin(self.store.enable_headers(topic)).await
-        };
-        // These errors concern one topic, so they are not cached.
-        let is_cached = !matches!(allowed, Err(StoreError::Denied(_) | StoreError::Invalid(_)));
-        let allowed = allowed.map_err(|error| errors::from_store_error(&error));
-        *self.allowed(is_message) = is_cached.then(|| allowed.clone());
-        Ok(allowed)
-    }
-
-    const fn allowed(&mut self, is_message: bool) -> &mut Option<Result<(), WireError>> {
-        if is_message { &mut self.queues_allowed } else { &mut self.headers_allowed }
     }
 
     /// Queues an error as the reply to the current line. If earlier records are still being collected in `self.run`,

@@ -39,9 +39,8 @@ const LISTED_MAX: usize = 8192;
 enum SendReason {
     /// The record was in flight on the last connection, with this packet identifier.
     Resend(u16),
-    /// It is a retained or newest record for the subscription in `MessageSender::listing`. The offset is where the record
-    /// was first stored. It differs from the record's offset only if an older release has copied the record.
-    Retained(Offset),
+    /// It is a retained or newest record for the subscription in `MessageSender::listing`.
+    Retained,
     New,
 }
 
@@ -108,8 +107,8 @@ impl MessageSender {
 
     fn stop_listing(&mut self, filter: &str) {
         if self.listing.take_if(|listed| listed == filter).is_some() {
-            self.listed.retain(|(reason, _)| !matches!(reason, SendReason::Retained(_)));
-            self.loaded.retain(|(reason, _)| !matches!(reason, SendReason::Retained(_)));
+            self.listed.retain(|(reason, _)| *reason != SendReason::Retained);
+            self.loaded.retain(|(reason, _)| *reason != SendReason::Retained);
         }
     }
 
@@ -232,7 +231,7 @@ impl MessageSender {
             };
             let earlier =
                 latest.into_iter().filter(|latest| latest.offset < ends.get(latest.partition));
-            let positions = earlier.map(|latest| (latest.partition, latest.offset, latest.offset));
+            let positions = earlier.map(|latest| (latest.partition, latest.offset));
             (positions.collect(), DeliverySource::Last)
         } else {
             (handle.retained(&pattern, ends).await?, DeliverySource::Plain)
@@ -243,18 +242,18 @@ impl MessageSender {
             offset >= subscription.start.get(id).max(self.subscriptions.unsent(id))
                 && handle.partition(id).is_some_and(|partition| offset >= partition.start)
         };
-        positions.retain(|&(partition, first, _)| {
-            (partition, first) >= to_log_position(pending_retained.from)
-                && !is_in_backlog(partition, first)
+        positions.retain(|&(partition, offset)| {
+            (partition, offset) >= to_log_position(pending_retained.from)
+                && !is_in_backlog(partition, offset)
         });
         positions.sort_unstable();
         self.unlisted =
-            positions.get(LISTED_MAX).map(|(partition, first, _)| (partition.0, first.0));
+            positions.get(LISTED_MAX).map(|(partition, offset)| (partition.0, offset.0));
         positions.truncate(LISTED_MAX);
-        let delivery = |(partition, first, offset): (PartitionId, Offset, Offset)| {
+        let delivery = |(partition, offset): (PartitionId, Offset)| {
             let delivery = Delivery::new((partition.0, offset.0), source.clone())
                 .with_subscription(subscription);
-            (SendReason::Retained(first), Delivery { retain: RetainMode::Always, ..delivery })
+            (SendReason::Retained, Delivery { retain: RetainMode::Always, ..delivery })
         };
         self.listed = positions.into_iter().map(delivery).collect();
         Ok(())
@@ -317,13 +316,13 @@ impl MessageSender {
             }
             _ => None,
         };
-        if let SendReason::Retained(first) = reason
+        if reason == SendReason::Retained
             && let Some(pending_retained) = self
                 .listing
                 .as_ref()
                 .and_then(|filter| session.subscriptions.get_mut(filter)?.pending_retained.as_mut())
         {
-            pending_retained.from = (delivery.at.0, first.0 + 1);
+            pending_retained.from = (delivery.at.0, delivery.at.1 + 1);
         }
         let id = resent
             .map(|index| session.sent[index].id)

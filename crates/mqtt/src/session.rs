@@ -5,7 +5,7 @@
 //! The store reads and resets the positions in the saved form (`aklight_store::client_formats`).
 //!
 //! Positions name only the partitions that a filter overlaps, and omit those at offset 0. The partitions of the stream
-//! `default` are always named, because releases without streams index the positions by partition.
+//! `default` are always named.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -9,9 +9,8 @@
 //! delayed   or a timeout         (`move`)
 //! ```
 //!
-//! Every replica of a partition passes its committed records to a [`QueueTable`]. A record is a message, a state change
-//! (a [`QueueEvent`]), or a *carried* message: a copy that an older release has written to save an unacknowledged
-//! message from retention. The leader queries the table for the events to write next ([`MessageSelector`],
+//! Every replica of a partition passes its committed records to a [`QueueTable`]. A record is a message or a state
+//! change (a [`QueueEvent`]). The leader queries the table for the events to write next ([`MessageSelector`],
 //! [`Queue::maintenance_events`], [`EarlyAssigner`]). These queries do not change the state; only committed records
 //! change it.
 //!
@@ -31,7 +30,7 @@ mod table;
 
 pub use early_assign::EarlyAssigner;
 pub use event::{IdRange, QueueEvent, RemovalReason};
-pub use message::{QueueTopic, SendOptions, moved_headers, original, size};
+pub use message::{QueueTopic, SendOptions, moved_headers, size};
 pub use queue::{MessageSlice, Queue};
 pub use range::{ClockReading, MessageMove};
 pub use select::MessageSelector;

@@ -9,12 +9,6 @@ use aklight_common::record::{Record, RecordAttributes, RecordAttributesBuf};
 /// the record. Checkpoints hold sizes, so the value must be the same in every release.
 const OVERHEAD_BYTES: usize = 64;
 
-/// The first header of a record in [`QueueTopic::Carried`]: the id of the message.
-const ID_HEADER: &str = "$id";
-
-/// The second header of a record in [`QueueTopic::Carried`]: when the message was sent, in Unix microseconds.
-const SENT_HEADER: &str = "$sent";
-
 /// The kinds of topics that a queue has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueTopic {
@@ -22,8 +16,6 @@ pub enum QueueTopic {
     Messages,
     /// `$queue/NAME/state`: the changes to the queue's state (events).
     State,
-    /// `$queue/NAME/carried`: copies of unacknowledged messages. Only releases without streams write them.
-    Carried,
 }
 
 impl QueueTopic {
@@ -31,7 +23,6 @@ impl QueueTopic {
         match self {
             Self::Messages => "",
             Self::State => "/state",
-            Self::Carried => "/carried",
         }
     }
 
@@ -47,7 +38,7 @@ impl QueueTopic {
     pub fn parse(topic: &str) -> Option<(&str, Self)> {
         let rest = topic.strip_prefix(TOPIC_PREFIX)?;
         let (queue, suffix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let mut kinds = [Self::Messages, Self::State, Self::Carried].into_iter();
+        let mut kinds = [Self::Messages, Self::State].into_iter();
         Some((queue, kinds.find(|kind| kind.suffix() == suffix)?))
     }
 }
@@ -118,20 +109,6 @@ pub fn size(record: &Record<'_>) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// Returns the id of the message in a record of [`QueueTopic::Carried`].
-pub(crate) fn carried_id(record: &Record<'_>) -> Option<u64> {
-    parse_number(record.attributes.headers().next().filter(|(name, _)| *name == ID_HEADER)?.1)
-}
-
-/// Returns the original time and headers of a message in [`QueueTopic::Carried`]. Returns `None` for other records.
-#[must_use]
-pub fn original(record: &Record<'_>) -> Option<(u64, RecordAttributesBuf)> {
-    carried_id(record)?;
-    let mut headers = record.attributes.headers().skip(1);
-    let sent_us = parse_number(headers.next().filter(|(name, _)| *name == SENT_HEADER)?.1)?;
-    Some((sent_us, rebuild_attributes(record.attributes, headers)))
-}
-
 /// Returns the headers for a message that moves to another queue. Headers whose names begin with `$` are dropped, and
 /// the headers in `added` are appended.
 #[must_use]
@@ -141,17 +118,11 @@ pub fn moved_headers(
 ) -> RecordAttributesBuf {
     let attributes = record_attributes.headers().filter(|(name, _)| !name.starts_with('$'));
     let added = added.iter().map(|(name, value)| (*name, value.as_bytes()));
-    rebuild_attributes(record_attributes, attributes.chain(added))
-}
 
-fn rebuild_attributes<'a>(
-    source: RecordAttributes<'_>,
-    headers: impl Iterator<Item = (&'a str, &'a [u8])>,
-) -> RecordAttributesBuf {
-    let mut record_attributes = RecordAttributesBuf::default();
-    record_attributes.set_nulls(source.has_null_key(), source.has_null_payload());
-    headers.for_each(|(name, value)| record_attributes.push(name, value));
-    record_attributes
+    let mut moved = RecordAttributesBuf::default();
+    moved.set_nulls(record_attributes.has_null_key(), record_attributes.has_null_payload());
+    attributes.chain(added).for_each(|(name, value)| moved.push(name, value));
+    moved
 }
 
 fn parse_number(text: &[u8]) -> Option<u64> {

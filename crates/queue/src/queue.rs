@@ -32,8 +32,6 @@ pub struct Queue {
     meta: QueueMeta,
     pub(crate) ranges: RangeIndex,
     pub(crate) failures: FailureLog,
-    /// The number of messages that have left the queue as dead letters.
-    pub(crate) dead_lettered: u64,
     /// The number of messages that the last purge has removed. Checkpoints do not hold it.
     purged: u64,
 }
@@ -49,19 +47,19 @@ struct QueueMeta {
     sent: u64,
     /// The total number of messages that have begun to move to another queue.
     moves: u64,
+    /// The number of messages that have left the queue as dead letters.
+    dead_lettered: u64,
 }
 
 /// A queue in a checkpoint. The settings are JSON, so that a later release can add to them.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct QueueCheckpoint<R>(QueueName, Vec<u8>, QueueMeta, FailureLog, Vec<(u64, R)>);
 
-/// A range of messages with consecutive ids, and the location of their records in the log.
+/// A range of messages with consecutive ids. The id of a message is the offset of its record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MessageSlice {
     /// The ids of the messages, and the number of delivery attempts so far, which may be 0.
     pub receipt: Receipt,
-    /// The offset of the first record.
-    pub offset: u64,
     /// The time of the first delivery attempt in Unix milliseconds, or 0 if there has been none.
     pub first_delivered_ms: u64,
     /// The details of the move, if the messages are moving to another queue.
@@ -71,17 +69,17 @@ pub struct MessageSlice {
 impl Queue {
     pub(crate) fn new(name: QueueName, offset: u64, time_ms: u64) -> Self {
         let (created, changed, created_ms, changed_ms) = (offset, offset, time_ms, time_ms);
-        let meta = QueueMeta { created, created_ms, changed, changed_ms, sent: 0, moves: 0 };
-        let (ranges, failures) = Default::default();
-        let mut queue = Self {
-            name,
-            settings: Arc::default(),
-            meta,
-            ranges,
-            failures,
+        let meta = QueueMeta {
+            created,
+            created_ms,
+            changed,
+            changed_ms,
+            sent: 0,
+            moves: 0,
             dead_lettered: 0,
-            purged: 0,
         };
+        let (ranges, failures) = Default::default();
+        let mut queue = Self { name, settings: Arc::default(), meta, ranges, failures, purged: 0 };
         queue.ranges.limits = queue.limits();
         queue
     }
@@ -99,15 +97,8 @@ impl Queue {
     ) -> serde_json::Result<Self> {
         let QueueCheckpoint(name, settings, meta, failures, mut ranges) = saved;
         let settings = serde_json::from_slice(&settings)?;
-        let mut queue = Self {
-            name,
-            settings,
-            meta,
-            ranges: RangeIndex::default(),
-            failures,
-            dead_lettered: 0,
-            purged: 0,
-        };
+        let mut queue =
+            Self { name, settings, meta, ranges: RangeIndex::default(), failures, purged: 0 };
         ranges.iter_mut().for_each(|(_, range)| range.meta.start_timer(now));
         queue.ranges = RangeIndex::new(queue.limits(), ranges);
         Ok(queue)
@@ -174,7 +165,7 @@ impl Queue {
                 in_flight,
                 moving,
                 done,
-                dead_lettered: self.dead_lettered,
+                dead_lettered: self.meta.dead_lettered,
             },
             bytes: self.ranges.bytes,
             oldest_ms: self.ranges.by_id.values().next().map(|range| range.meta.sent_s * 1000),
@@ -199,14 +190,7 @@ impl Queue {
         meta.set_delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
         meta.start_timer(now);
         self.meta.sent += 1;
-        self.ranges.insert(id, MessageRange { offset: id, count: 1, bytes, meta });
-    }
-
-    /// Records that an older release has copied the record of a message to `offset`.
-    pub(crate) fn relocate(&mut self, id: u64, offset: u64) {
-        for (id, range) in self.ranges.extract(IdRange(id, 1).range(), |_| true) {
-            self.ranges.insert(id, MessageRange { offset, ..range });
-        }
+        self.ranges.insert(id, MessageRange { count: 1, bytes, meta });
     }
 
     pub(crate) fn configure(&mut self, settings: QueueSettings, offset: u64, time_ms: u64) {
@@ -345,7 +329,7 @@ impl Queue {
         for (id, range) in self.ranges.extract(ids, predicate) {
             self.failures.remove(IdRange(id, range.count).range());
             if matches!(&range.meta.state, MessageState::Moving(it) if it.is_dead_letter) {
-                self.dead_lettered += u64::from(range.count);
+                self.meta.dead_lettered += u64::from(range.count);
             }
         }
     }
@@ -392,7 +376,6 @@ impl Queue {
             let (id, end) = (first.max(ids.start), (first + u64::from(range.count)).min(ids.end));
             MessageSlice {
                 receipt: Receipt { id, count: (end - id) as u32, attempt: range.meta.attempts },
-                offset: range.offset + (id - first),
                 first_delivered_ms: range.meta.first_delivered_ms,
                 moving: match &range.meta.state {
                     MessageState::Moving(moving) => Some(moving.clone()),
@@ -427,16 +410,15 @@ impl Queue {
         self.purged
     }
 
-    /// Returns the offset of the record of an unacknowledged message.
+    /// Whether the queue has an unacknowledged message with this id.
     #[must_use]
-    pub fn offset_of(&self, id: u64) -> Option<u64> {
-        self.slices(IdRange(id, 1).range(), |_| true).next().map(|slice| slice.offset)
+    pub fn contains(&self, id: u64) -> bool {
+        self.slices(IdRange(id, 1).range(), |_| true).next().is_some()
     }
 
     /// Returns the offsets of the records of unacknowledged messages, as the ranges that begin before `below`.
     pub fn offsets_before(&self, below: u64) -> impl Iterator<Item = Range<u64>> {
-        let old = self.ranges.by_id.range(..below).filter(move |(_, range)| range.offset < below);
-        old.map(|(_, range)| range.offset..range.offset + u64::from(range.count))
+        self.ranges.by_id.range(..below).map(|(id, range)| *id..id + u64::from(range.count))
     }
 
     /// Returns messages that are moving to another queue, ordered by sequence number, up to about `bytes_max` bytes.

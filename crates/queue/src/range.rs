@@ -37,12 +37,9 @@ impl ClockReading {
     }
 }
 
-/// Messages with consecutive ids, whose records have consecutive offsets.
+/// Messages with consecutive ids. The id of a message is the offset of its record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageRange {
-    /// The offset of the first message's record. It equals the message's id, unless an older release has copied the
-    /// record to save it from retention.
-    pub offset: u64,
     pub count: u32,
     pub bytes: u32,
     pub meta: MessageMeta,
@@ -117,12 +114,8 @@ impl MessageRange {
     /// Keeps the first `count` messages, and returns the others.
     pub fn split(&mut self, count: u32) -> Self {
         let bytes = self.bytes_of(count);
-        let rest = Self {
-            offset: self.offset + u64::from(count),
-            count: self.count - count,
-            bytes: self.bytes - bytes,
-            meta: self.meta.clone(),
-        };
+        let rest =
+            Self { count: self.count - count, bytes: self.bytes - bytes, meta: self.meta.clone() };
         (self.count, self.bytes) = (count, bytes);
         rest
     }
@@ -134,9 +127,7 @@ impl MessageRange {
 
     /// Whether `next` can be merged into this range. The ids of `next` must directly follow this range's ids.
     pub fn is_continued_by(&self, next: &Self) -> bool {
-        self.offset + u64::from(self.count) == next.offset
-            && self.bytes < MERGED_BYTES_MAX
-            && self.meta == next.meta
+        self.bytes < MERGED_BYTES_MAX && self.meta == next.meta
     }
 }
 

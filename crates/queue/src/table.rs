@@ -11,7 +11,7 @@ use aklight_common::record::Record;
 
 use crate::dedup::DedupWindow;
 use crate::event::QueueEvent;
-use crate::message::{QueueTopic, SendOptions, carried_id};
+use crate::message::{QueueTopic, SendOptions};
 use crate::queue::{Queue, QueueCheckpoint};
 use crate::range::ClockReading;
 
@@ -56,11 +56,6 @@ impl QueueTable {
                     && options.dedup.is_none_or(|id| is_new(queue.created(), id))
                 {
                     queue.add(offset, record, options, now);
-                }
-            }
-            QueueTopic::Carried => {
-                if let Some((queue, id)) = self.queues.get_mut(name).zip(carried_id(record)) {
-                    queue.relocate(id, offset);
                 }
             }
             QueueTopic::State => {
@@ -187,14 +182,7 @@ impl QueueTable {
             return Ok(Vec::new());
         }
         let queues: Vec<_> = self.iter().map(Queue::save).collect();
-        let saved = postcard::to_allocvec(&(self.end, &self.dedup.entries, queues));
-        let saved = saved.map_err(invalid_data_error)?;
-        // These counts come last, where an earlier release ignores them.
-        let dead_lettered: Vec<_> = self.iter().map(|queue| queue.dead_lettered).collect();
-        if dead_lettered.iter().all(|count| *count == 0) {
-            return Ok(saved);
-        }
-        postcard::to_extend(&dead_lettered, saved).map_err(invalid_data_error)
+        postcard::to_allocvec(&(self.end, &self.dedup.entries, queues)).map_err(invalid_data_error)
     }
 
     /// Decodes a table that [`Self::save`] encoded. All timers start at `now`.
@@ -205,22 +193,14 @@ impl QueueTable {
         if saved.is_empty() {
             return Ok(Self::default());
         }
-        let ((end, dedup_entries, queues), rest): ((u64, _, Vec<QueueCheckpoint<_>>), _) =
-            postcard::take_from_bytes(saved).map_err(invalid_data_error)?;
-        let dead_lettered: Vec<u64> = match rest {
-            [] => Vec::new(),
-            rest => postcard::from_bytes(rest).map_err(invalid_data_error)?,
-        };
+        let (end, dedup_entries, queues): (u64, _, Vec<QueueCheckpoint<_>>) =
+            postcard::from_bytes(saved).map_err(invalid_data_error)?;
         let queues = queues.into_iter().map(|saved| {
             Queue::restore(saved, now)
                 .map(|queue| (queue.name().clone(), queue))
                 .map_err(invalid_data_error)
         });
-        let mut queues: BTreeMap<_, _> = queues.collect::<io::Result<_>>()?;
-        queues
-            .values_mut()
-            .zip(dead_lettered)
-            .for_each(|(queue, count)| queue.dead_lettered = count);
+        let queues = queues.collect::<io::Result<_>>()?;
         Ok(Self { queues, dedup: DedupWindow::new(dedup_entries), end })
     }
 }

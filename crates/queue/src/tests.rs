@@ -320,11 +320,7 @@ fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
                 visibility_timeout_ms: n.into(),
                 any_attempt: n % 2 == 0,
             })),
-            10 | 11 => partition.advance(n.into()),
-            12 => {
-                let attributes = headers(&[("$id", &receipt.id.to_string()), ("$sent", "0")]);
-                partition.append(QueueTopic::Carried, "", Vec::new(), attributes);
-            }
+            10..=12 => partition.advance(n.into()),
             13 => drop(partition.write(&QueueEvent::Move {
                 messages: ids,
                 to: None,
@@ -369,7 +365,7 @@ fn describe(table: &QueueTable) -> Vec<String> {
                     range::MessageState::Moving(moving) => format!("{}", moving.sequence(id)),
                     state => format!("{state:?}"),
                 };
-                lines.push(format!("{id} {:?} {sequence} {meta:?}", queue.offset_of(id)));
+                lines.push(format!("{id} {sequence} {meta:?}"));
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! data/lock               locked while a broker runs here, because two brokers would corrupt each other's logs
-//! data/broker.json        the broker and the cluster that own this directory
+//! data/broker.json        the format version, and the broker and the cluster that own this directory
 //! data/streams.json       the streams whose partitions have been created here
 //! data/cluster.secret     the cluster's secret, unless it is kept elsewhere
 //! data/metadata.log/      the metadata's log
@@ -19,15 +19,14 @@ use std::sync::Arc;
 
 use aklight_auth::{SECRET_FILE, SETTINGS_SECRET_FILE};
 use aklight_common::{BrokerId, PartitionId};
-use aklight_log::Disk;
 use aklight_log::disk::{DiskLock, replace_file};
+use aklight_log::{Disk, read_checkpoint};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::{FORMAT_VERSION_MIN, FormatError, check_format_version, strip_format_line};
+use crate::replication::state_of_checkpoint;
 use crate::streams::StreamTable;
-
-/// The version of `broker.json`. Version 1 had no fields for clusters.
-const VERSION: u32 = 2;
 
 /// The file that holds the last disk error, until its alert is resolved.
 const DISK_ERROR_FILE: &str = "disk_error";
@@ -72,9 +71,43 @@ pub fn has_peers(disk: &dyn Disk, dir: &Path) -> bool {
         .is_ok_and(|identity| !identity.peers.is_empty())
 }
 
+/// Checks that this release reads the format of the data directory `dir`. Call this before anything in it is written or
+/// locked. A directory whose format cannot be determined passes, because it is new, or reading it reports its corruption.
+///
+/// # Errors
+/// `Format` if the directory needs another release. Trying again does not help.
+pub fn check_format(disk: &dyn Disk, dir: &Path) -> Result<(), DataDirError> {
+    let identity = read(disk, &dir.join(IDENTITY_FILE)).unwrap_or_default();
+    let checked = if let Ok(StoredFormat { format_version }) = serde_json::from_slice(&identity) {
+        format_version.ok_or(FormatError::Older).and_then(check_format_version)
+    } else if let Ok(Some((_, checkpoint))) = read_checkpoint(disk, &dir.join(METADATA_DIR))
+        && let Ok(state) = state_of_checkpoint(&checkpoint)
+    {
+        strip_format_line(state).map(drop)
+    } else {
+        Ok(())
+    };
+
+    checked.map_err(|cause| DataDirError::Format { dir: dir.to_owned(), cause })
+}
+
+/// The part of `broker.json` that can be decoded in every format.
+#[derive(Deserialize)]
+struct StoredFormat {
+    format_version: Option<u32>,
+}
+
 /// Why a directory cannot be used as a broker's data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
+    /// The directory has a format that this release does not read.
+    #[error("{} cannot be used: {cause}", dir.display())]
+    Format {
+        /// The directory.
+        dir: PathBuf,
+        /// Whether the format is older or newer.
+        cause: FormatError,
+    },
     /// Another process uses the directory.
     #[error("{} is in use by another broker{holder}: stop that one, or give this one a --data-dir of its own", dir.display())]
     InUse {
@@ -124,7 +157,7 @@ pub enum DataDirError {
         cause: io::Error,
     },
     /// The identity file cannot be decoded.
-    #[error("{} does not identify the broker that owns this directory ({cause}): write {{\"version\":1,\"broker\":N}} into it, where N is the --node-id that was used with this directory", file.display())]
+    #[error("{} does not identify the broker that owns this directory ({cause}): write {{\"format_version\":{FORMAT_VERSION_MIN},\"broker\":N}} into it, where N is the --node-id that was used with this directory", file.display())]
     InvalidIdentity {
         /// The file.
         file: PathBuf,
@@ -133,10 +166,12 @@ pub enum DataDirError {
     },
 }
 
-/// The broker and the cluster that a directory belongs to.
+/// The broker and the cluster that a directory belongs to. Most fields are optional, so that a user can replace a
+/// corrupt file ([`DataDirError::InvalidIdentity`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerIdentity {
-    version: u32,
+    /// The format version of the data in the directory.
+    format_version: u32,
     /// The id of the broker that the directory belongs to.
     pub broker: u64,
     /// The random id that was created when the directory was first used.
@@ -191,12 +226,14 @@ impl DataDir {
         broker: BrokerId,
         incarnation: String,
     ) -> Result<Self, DataDirError> {
+        check_format(&*disk, dir)?;
+
         let failed = |what| move |cause| DataDirError::Io { dir: dir.to_owned(), what, cause };
         disk.create_dir_all(dir).map_err(failed("it cannot be created"))?;
         let lock = lock(&*disk, dir)?;
         let path = dir.join(IDENTITY_FILE);
         let new = BrokerIdentity {
-            version: VERSION,
+            format_version: FORMAT_VERSION_MIN,
             broker: broker.0,
             incarnation: incarnation.clone(),
             cluster: String::new(),
@@ -217,8 +254,7 @@ impl DataDir {
                     let cluster = stored.cluster;
                     return Err(DataDirError::Removed { file: path, broker, cluster });
                 }
-                // Version 1 of `broker.json` had no incarnation. A directory with such a file is given an incarnation
-                // now.
+                // A file that a user has written to replace a corrupt one has no incarnation.
                 let is_new = stored.incarnation.is_empty();
                 if is_new {
                     stored.incarnation = incarnation;
@@ -251,6 +287,13 @@ impl DataDir {
         self.update_identity(|identity| {
             cluster.clone_into(&mut identity.cluster);
             identity.initial_members = initial_members;
+        })
+    }
+
+    /// Records that the directory may hold data of this format version. The recorded version never decreases.
+    pub fn raise_format_version(&self, version: u32) -> Result<(), DataDirError> {
+        self.update_identity(|identity| {
+            identity.format_version = identity.format_version.max(version)
         })
     }
 
@@ -291,7 +334,7 @@ impl DataDir {
         change: impl FnOnce(&mut BrokerIdentity),
     ) -> Result<(), DataDirError> {
         let mut state = self.state.lock();
-        let mut identity = BrokerIdentity { version: VERSION, ..state.identity.clone() };
+        let mut identity = state.identity.clone();
         change(&mut identity);
         if state.is_persisted && identity == state.identity {
             return Ok(());

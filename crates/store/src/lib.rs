@@ -63,7 +63,7 @@ pub use handle::{
     TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader, TopicLayout, TransactionError, TransactionHandle,
 };
 pub use metadata::transactions::{GroupOffsets, ProducerEpoch};
-pub use metadata::{ClientState, StateOwner, Will, read_accounts};
+pub use metadata::{ClientState, FormatError, StateOwner, Will, read_accounts};
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
 pub use partition::queues::ReceiveRequest;
 pub use partition::retained::RETAIN_HEADER;

@@ -22,8 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::StoreError;
-use crate::metadata::{FORMAT_HEADERS, FORMAT_QUEUES};
-use crate::partition::retained::{RETAIN_HEADER, RETAINED_COPIES_TOPIC, retained_bytes};
+use crate::partition::retained::{RETAIN_HEADER, retained_bytes};
 use crate::partition::series::{is_sample_topic, may_have_samples};
 use crate::partition::{
     AppendOutcome, AppendResult, PRODUCE_TIMEOUT, PendingBatch, ProduceError, newest_retained,
@@ -190,9 +189,8 @@ impl BatchWriter {
     ///
     /// # Errors
     /// When the principal may not use the topic or the producer's id, or one of them is too long. When the record has a
-    /// new topic, and the partition has reached its limit of topics. When the record has headers, and
-    /// [`StoreHandle::enable_headers`](crate::StoreHandle::enable_headers) has not succeeded. When the record is a
-    /// message for a queue that is full, or has a header that queues do not allow.
+    /// new topic, and the partition has reached its limit of topics. When the record is a message for a queue that is
+    /// full, or has a header that queues do not allow.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         if record.topic.starts_with('$') && record.topic.starts_with(TOPIC_PREFIX) {
@@ -360,10 +358,6 @@ impl BatchWriter {
         let name = QueueName::check(&topic.as_bytes()[TOPIC_PREFIX.len()..]).map_err(|error| {
             StoreError::Invalid(format!("send a message to {TOPIC_PREFIX}NAME: {error}"))
         })?;
-        if self.store.metadata.state().format_version() < FORMAT_QUEUES {
-            let text = "the cluster does not allow queues yet: try again";
-            return Err(StoreError::Unavailable(text.to_owned()));
-        }
         let partition = self.store.partitions.for_queue(name);
         let quota = self
             .principal
@@ -517,23 +511,14 @@ impl BatchWriter {
         self
     }
 
-    /// Refuses a record that is too large for a batch. Also refuses a record with headers as long as some broker of the
-    /// cluster may be too old to read headers. Storing either record would stop the partition.
+    /// Refuses a record that is too large for a batch, because storing it would stop the partition. Also checks the
+    /// quota of a retained record.
     #[inline(never)]
     fn check_size_and_headers(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
         if size(record) as usize > RECORD_BYTES_MAX {
             return Err(StoreError::Invalid(format!(
                 "a record must have at most {RECORD_BYTES_MAX} bytes"
             )));
-        }
-        if !record.attributes.is_none() && self.router.format_version < FORMAT_HEADERS {
-            // The version may have been raised since the first of the records that arrive together.
-            self.router.format_version = self.store.metadata.state().format_version();
-            if self.router.format_version < FORMAT_HEADERS {
-                return Err(StoreError::Unavailable(
-                    "the cluster does not allow headers yet: try again".to_owned(),
-                ));
-            }
         }
         if record.attributes.header(RETAIN_HEADER).is_some() {
             self.check_retained_quota(record)
@@ -686,9 +671,7 @@ impl BatchWriter {
 }
 
 fn is_reserved(topic: &str) -> bool {
-    topic == AUDIT_TOPIC
-        || topic == RETAINED_COPIES_TOPIC
-        || topic.starts_with(aklight_common::series::OWN_PREFIX)
+    topic == AUDIT_TOPIC || topic.starts_with(aklight_common::series::OWN_PREFIX)
 }
 
 #[cold]

@@ -135,8 +135,7 @@ fn current_user() -> String {
     }
 }
 
-/// Sets the app's clock to the broker's time. If the broker's version is too old to report the time, the app keeps
-/// using this host's clock.
+/// Sets the app's clock to the broker's time. If the request fails, the app keeps using this host's clock.
 async fn sync_clock(client: &mut Client, app: &mut App) {
     if let Ok(now_ms) = client.time_ms().await {
         app.sync_clock(now_ms);

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval after a refused login. Brokers limit the rate of failed logins, and the samples need them more.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The interval if the broker is too old, or the key lacks the permission.
+/// The interval if the key lacks the permission.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Sends the producer's own targets and the stored ones to `targets` whenever they change. While no broker responds,
@@ -40,7 +40,7 @@ pub(super) async fn poll(config: AppsConfig, targets: watch::Sender<Vec<ScrapeTa
                 client = None;
                 brokers.brokers.rotate_left(1);
                 match (error.code(), error) {
-                    (Some(ErrorCode::BadCommand | ErrorCode::Forbidden), _) => REFUSED_INTERVAL,
+                    (Some(ErrorCode::Forbidden), _) => REFUSED_INTERVAL,
                     (_, ClientError::Login { .. }) => LOGIN_BACKOFF,
                     _ => POLL_INTERVAL,
                 }

@@ -255,17 +255,6 @@ impl Simulation {
         if self.has_queues && !self.start_queues()? {
             return Ok(self.report(vec!["the queues were not created in time".to_owned()]));
         }
-        // Kafka and MQTT clients need a newer version of the cluster's data format. The upgrade is done before the
-        // faults begin, because it needs every broker, and a fault may add a broker that never starts.
-        while self.has_kafka_mqtt
-            && self.request(async |store| store.enable_client_states().await)?.is_none()
-        {
-            if self.now_us() > BOOTSTRAP_US_MAX {
-                return Ok(
-                    self.report(vec!["the format version was not upgraded in time".to_owned()])
-                );
-            }
-        }
         // With more replicas, the others usually make up for the one that is deleted too early.
         let replicas = (self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor)).then_some(1);
         while self.has_streams

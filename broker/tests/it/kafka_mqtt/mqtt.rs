@@ -137,7 +137,6 @@ fn retained_messages_outlive_retention_and_a_kill() {
     let mut messages = [(); 4].map(|()| slow.receive().replace(&large, "large"));
     messages.sort();
     assert_eq!(messages, [0, 1, 2, 3].map(|n| format!("large/{n}=large")));
-    server.broker.connect().refused("PRODUCE|$retained||x", "forbidden");
     let server = server.kill_and_restart(&TWO_SEGMENTS);
     let mut reader = server.mqtt_client(ConnectOptions::default());
     reader.subscribe("r/#", 1);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aklight_log::{Disk, RealDisk};
-use aklight_store::data_dir::{BrokerIdentity, IDENTITY_FILE};
+use aklight_store::data_dir::{BrokerIdentity, IDENTITY_FILE, check_format};
 use anyhow::Context;
 
 /// The name of the directory in which consumers store their state.
@@ -25,6 +25,15 @@ pub fn broker_dirs(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     find_brokers(dir, Path::new(""), DEPTH_MAX, &mut found)?;
     Ok(found)
+}
+
+/// Checks that this release reads the directories of all brokers in `dir`. Nothing is written.
+pub fn check_formats(dir: &Path) -> anyhow::Result<()> {
+    let brokers = broker_dirs(dir).with_context(|| format!("{} cannot be read", dir.display()))?;
+    for broker in brokers {
+        check_format(&RealDisk, &dir.join(broker))?;
+    }
+    Ok(())
 }
 
 fn find_brokers(

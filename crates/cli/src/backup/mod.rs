@@ -15,7 +15,7 @@
 #![expect(clippy::disallowed_methods, reason = "copies and restores real directories")]
 
 mod cluster;
-mod dirs;
+pub mod dirs;
 mod integrity;
 mod pack;
 mod unpack;
@@ -224,6 +224,7 @@ fn write_to_file(args: &BackupArgs, progress: &ProgressBar) -> anyhow::Result<Ba
 pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     file_mode::set_private_umask();
     let dir = &args.data.dir;
+    dirs::check_formats(dir)?;
     let file: Box<dyn io::Read> = if args.file == Path::new(STDIO) {
         Box::new(io::stdin().lock())
     } else {

@@ -68,6 +68,7 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
     }
     for broker in &brokers {
         let broker_dir = dir.join(broker);
+        data_dir::check_format(&RealDisk, &broker_dir)?;
         if is_running(&broker_dir) && !read_identity(&broker_dir)?.peers.is_empty() {
             bail!(
                 "the broker in {} belongs to a cluster: use --cluster, or stop all of its brokers before you copy their directories. A \

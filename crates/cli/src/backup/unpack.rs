@@ -14,7 +14,7 @@ use aklight_cli_support::connect::is_listening;
 use aklight_log::{Disk, RealDisk};
 use aklight_store::backup::FIRST_PART;
 use aklight_store::data_dir;
-use aklight_store::data_dir::IDENTITY_FILE;
+use aklight_store::data_dir::{DataDirError, IDENTITY_FILE};
 use anyhow::{Context, bail};
 use flate2::read::GzDecoder;
 use nix::unistd::syncfs;
@@ -129,6 +129,15 @@ fn unpack_to_staging(
     if brokers.is_empty() {
         bail!("the file holds no records of a broker: name a file that `aklight backup` wrote");
     }
+    for broker in &brokers {
+        // The error's own message would name the staging directory.
+        if let Err(DataDirError::Format { cause, .. }) =
+            data_dir::check_format(&RealDisk, &staging.join(broker))
+        {
+            bail!("the backup cannot be restored; nothing was changed: {cause}");
+        }
+    }
+
     let mut summary = RestoreSummary {
         report: inspect(staging, &brokers)?,
         restored_access: BTreeSet::new(),

@@ -100,6 +100,7 @@ pub struct UpArgs {
 
 /// Runs all processes until the program is ended.
 pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
+    crate::backup::dirs::check_formats(&args.dir)?;
     let mut layout = ClusterLayout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
     // Kafka and MQTT get their standard ports only if `--port` has its default value. So a second cluster on this

@@ -126,6 +126,7 @@ impl ServeArgs {
 
 /// Runs the three processes until the program is ended.
 pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
+    crate::backup::dirs::check_formats(&args.dir)?;
     let in_dir = |name: &str| path_arg(&args.dir.join(name));
     let layout = ClusterLayout::single_broker(
         local_address(args.listen),

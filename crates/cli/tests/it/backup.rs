@@ -1,14 +1,12 @@
-//! Tests of `aklight backup` and `aklight restore` with running brokers, and with the directories of
-//! earlier versions.
+//! Tests of `aklight backup` and `aklight restore` with running brokers.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::support::{
-    BrokerProcess, RunningProcess, aklight, find_payload, flip_bit, free_port, run, stdout_of,
-    stdout_with_input, temp_dir, wait_until,
+    BrokerProcess, aklight, find_payload, flip_bit, free_port, run, stdout_of, stdout_with_input,
+    temp_dir,
 };
 
 /// A broker whose data directory has the layout that `aklight serve` uses.
@@ -140,46 +138,6 @@ fn a_refused_restore_changes_nothing() {
     let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("first"));
     broker.stop();
-}
-
-/// `tests/fixtures/backups` contains backups from earlier builds. The current brokers and consumers must
-/// be able to read each directory and keep using it. Every backup has 100 records (`record 0` to
-/// `record 99`) in the topic `a/b`. It also has a mute in the state of `consumer1`, which lasts for
-/// years.
-#[test]
-fn data_directories_of_earlier_versions_stay_usable() {
-    let fixtures = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/backups");
-    let mut files: Vec<_> = fs::read_dir(fixtures)
-        .expect("listed")
-        .map(|entry| entry.expect("an entry").path())
-        .collect();
-    files.sort();
-    assert!(!files.is_empty());
-    for file in files {
-        let root = temp_dir();
-        stdout_of(&["restore", &file.display().to_string(), &dir_flag(root.path())]);
-        let broker = ServeBroker::start(root.path());
-        let before = broker.fetch_all();
-        assert_eq!(before.len(), 100, "{}", file.display());
-        assert!(before[0].contains("record 0") && before[99].contains("record 99"), "{before:?}");
-        broker.produce("one more");
-        assert_eq!(broker.fetch_all().len(), 101);
-        // Checks that the consumer can read its old state file, which holds its alerts and mutes. If it could
-        // not, it would quarantine the file and print a message.
-        let offsets = format!("--offsets-dir={}", root.path().join("offsets").display());
-        let mut consumer = aklight(&["consumer", "--id=consumer1", &offsets, &broker.brokers]);
-        consumer.stderr(Stdio::piped());
-        let consumer = RunningProcess::start(consumer);
-        let state_file = root.path().join("offsets/consumer1.offsets");
-        let muted = fs::read_to_string(&state_file).expect("read");
-        assert!(muted.contains("mute|"), "{muted}");
-        wait_until("the consumer has updated its file", || {
-            fs::read_to_string(&state_file)
-                .is_ok_and(|text| text != muted && text.contains("mute|"))
-        });
-        drop(consumer);
-        broker.stop();
-    }
 }
 
 #[test]

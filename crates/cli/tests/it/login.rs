@@ -212,7 +212,7 @@ fn services_continue_with_a_renewed_key() {
 #[test]
 fn services_wait_for_a_missing_permission() {
     let fixture = SecuredBroker::start_broker();
-    let writes = ["write +/docker/web1/#", "write rollup/+/metrics/docker/web1/#"];
+    let writes = ["write +/docker/web1/#"];
     let others = ["write alerts/#", "write consumers/#", "consumer consumer1"];
     fixture.add_key("web1", &writes);
     fixture.add_key("watch", &[&others[..], &["read consumers/#", "read metrics/#"]].concat());

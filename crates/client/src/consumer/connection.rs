@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId};
-use aklight_protocol::wire::{Command, ErrorCode, Line, LineDecoder, Reply, WireError};
+use aklight_protocol::wire::{Command, Line, LineDecoder, Reply, WireError};
 use bytes::BytesMut;
 use tokio::time::timeout;
 
@@ -148,12 +148,6 @@ impl ConsumerConnection {
                     Reply::Broker { .. } | Reply::Partition { .. },
                 ) => {}
                 (Some(PendingRequest::Auth | PendingRequest::Headers), Reply::Ok) => {
-                    self.pending.pop_front();
-                }
-                // An older broker does not know the HEADERS command. It then delivers records without their headers.
-                (Some(PendingRequest::Headers), Reply::Err(error))
-                    if error.code == ErrorCode::BadCommand =>
-                {
                     self.pending.pop_front();
                 }
                 _ => return self.classify_reply(reply).map(Some),

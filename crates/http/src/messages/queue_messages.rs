@@ -98,8 +98,7 @@ pub(crate) struct SendResponse {
 /// The messages are stored atomically. The queue is created if it does not exist.
 #[utoipa::path(post, path = "/messages/messages/queue/{name}", params(QueuePath),
     request_body = NewMessages,
-    responses((status = 200, description = "A majority of the brokers has the messages", body = SendResponse),
-        (status = 409, description = "A broker runs a release without queues")))]
+    responses((status = 200, description = "A majority of the brokers has the messages", body = SendResponse)))]
 pub(crate) async fn send(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,

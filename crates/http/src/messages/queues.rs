@@ -162,7 +162,7 @@ pub(crate) async fn list(
 #[utoipa::path(post, path = "/messages/queues", request_body = QueueChange,
     responses((status = 201, description = "The new queue", body = QueueView),
         (status = 404, description = "The queue was deleted at once"),
-        (status = 409, description = "The queue exists, or a broker runs a release without queues")))]
+        (status = 409, description = "The queue exists")))]
 pub(crate) async fn create(
     AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,

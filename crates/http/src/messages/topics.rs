@@ -184,7 +184,7 @@ struct RecordLocation {
 #[utoipa::path(post, path = "/messages/messages/topic/{name}", params(TopicPath),
     request_body = NewRecords,
     responses((status = 200, description = "A majority of the brokers has the records", body = PublishResponse),
-        (status = 409, description = "The cluster has too many topics, or a broker is too old for headers")))]
+        (status = 409, description = "The cluster has too many topics")))]
 pub(crate) async fn publish(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,

@@ -198,7 +198,7 @@ async fn remove_added_rule(
 /// off. Rules and charts need the permissions `read #` and `write actions/alerts`, and the other kinds `admin #`.
 #[utoipa::path(put, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery), request_body = SettingFields,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The revision differs, a limit is reached, or a broker runs an older release")))]
+        (status = 409, description = "The revision differs, or a limit is reached")))]
 pub(crate) async fn put(
     (State(state), AuthenticatedStore(store)): (State<SharedState>, AuthenticatedStore),
     Path(SettingPath { kind, name }): Path<SettingPath>,

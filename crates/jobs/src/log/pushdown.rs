@@ -9,9 +9,8 @@
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use aklight_client::{ClientError, ConnectionPool, FetchRequest, TopicCount};
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic, series};
-use aklight_protocol::wire::ErrorCode;
+use aklight_client::{ConnectionPool, FetchRequest, TopicCount};
+use aklight_common::{Offset, PartitionId, Pattern, Topic, series};
 use anyhow::Result;
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray};
 use datafusion::arrow::datatypes::{DataType, Schema};
@@ -139,13 +138,13 @@ pub async fn prune_offsets(
     let (earliest, latest) =
         (Some(earliest).filter(|ms| *ms > 0), Some(latest).filter(|ms| *ms < u64::MAX));
     if let Some(ms) = earliest {
-        let starts = offsets_for_time(pool, ms.saturating_sub(CLOCK_SKEW_MS_MAX)).await?;
+        let starts = pool.offsets_for_time(ms.saturating_sub(CLOCK_SKEW_MS_MAX)).await?;
         for (partition, range) in &mut offsets {
             range.start = range.start.max(starts.get(*partition).0);
         }
     }
     if let Some(ms) = latest.filter(|_| topics.len() <= CHECKED_TOPICS_MAX) {
-        let ends = offsets_for_time(pool, ms.saturating_add(INGEST_DELAY_MS)).await?;
+        let ends = pool.offsets_for_time(ms.saturating_add(INGEST_DELAY_MS)).await?;
         for (partition, range) in &mut offsets {
             let end = ends.get(*partition);
             if ends.contains(*partition)
@@ -157,17 +156,6 @@ pub async fn prune_offsets(
         }
     }
     Ok(offsets)
-}
-
-/// Returns, for each partition, the offset of the first record that arrived at or after the time `ms`. The result is
-/// empty if the broker is too old to know the SINCE command.
-async fn offsets_for_time(pool: &ConnectionPool, ms: u64) -> Result<PartitionOffsets> {
-    match pool.offsets_for_time(ms).await {
-        Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => {
-            Ok(PartitionOffsets::default())
-        }
-        offsets => Ok(offsets?),
-    }
 }
 
 /// Whether the log may hold late samples of `topics`: measured by the time `ms`, but stored at `offset` or later.

@@ -1,5 +1,4 @@
-//! Checks that data directories of earlier versions can still be opened. `tests/fixtures/v1` was
-//! written by the first version of the format, and is never changed.
+//! Pins the format of the log's files, which is version 1. `tests/fixtures/v1` changes only with that version.
 //!
 //! It holds the entries 0 to 59 as [`entry`] returns them, in segments of 2 KiB. It is purged up to
 //! entry 7, and has a vote, a saved committed position and a checkpoint.

@@ -28,7 +28,7 @@ use super::acceptor::{HANDSHAKE_TIMEOUT, MaybeTlsStream, begins_with_tls, handsh
 use super::configs::{PeerConfigs, SharedConfigs};
 
 /// The refusal that is sent to a broker that connects without TLS. The refused broker shows this text in its own
-/// errors, even in older releases, so the text is worded from its point of view.
+/// errors, so the text is worded from its point of view.
 const PLAINTEXT_REFUSAL: &str =
     "that broker needs the cluster's secret, and this one has no secret: see --cluster-secret-file";
 

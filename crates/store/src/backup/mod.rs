@@ -3,7 +3,7 @@
 //! A backup has what a new replica would receive, as a sequence of named parts:
 //!
 //! ```text
-//! cluster/begin                   the format, and a random id
+//! cluster/begin                   the format version, and a random id
 //! cluster/metadata                a checkpoint of the metadata
 //! cluster/ID/manifest             a partition's snapshot; if it occurs again, the partition's copy was begun again
 //! cluster/ID/file/NAME/POSITION   a piece of a file of the snapshot
@@ -31,7 +31,7 @@ pub use restore::ClusterRestore;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::MetadataStateMachine;
+use crate::metadata::{FORMAT_VERSION, MetadataStateMachine};
 use crate::partition::{base_version, localized_state, snapshot_files};
 use crate::read::backup::{BackupEntry, BackupQuery, PartitionManifest};
 use crate::replication::{
@@ -43,8 +43,6 @@ use crate::streams::StreamTable;
 pub const FIRST_PART: &str = "cluster/begin";
 const METADATA_PART: &str = "cluster/metadata";
 const LAST_PART: &str = "cluster/end";
-
-const FORMAT: u32 = 1;
 
 /// How often the copy of a partition is begun, and the time between two attempts. Together they outlast an election, and
 /// the time until the retention of a pinned replica runs again.
@@ -132,7 +130,10 @@ async fn copy_parts(
     fetch: &impl AsyncFn(&BackupRequest) -> io::Result<Bytes>,
     mut write: impl FnMut(&str, &[u8]) -> io::Result<()>,
 ) -> io::Result<u64> {
-    write(FIRST_PART, &serde_json::to_vec(&BackupHeader { format: FORMAT, id: rand::random() })?)?;
+    write(
+        FIRST_PART,
+        &serde_json::to_vec(&BackupHeader { format: FORMAT_VERSION, id: rand::random() })?,
+    )?;
     write(METADATA_PART, &metadata)?;
     let ((metadata, streams), mut count) = (read_metadata(&metadata)?, 0);
     let version = transactions_version(&metadata);

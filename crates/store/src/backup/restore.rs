@@ -13,11 +13,10 @@ use aklight_log::Disk;
 use aklight_log::disk::{remove_if_exists, write_all_at};
 
 use super::{
-    BackupHeader, FIRST_PART, FORMAT, LAST_PART, METADATA_PART, decode, read_metadata,
-    transactions_version,
+    BackupHeader, FIRST_PART, LAST_PART, METADATA_PART, decode, read_metadata, transactions_version,
 };
 use crate::data_dir::DataDir;
-use crate::metadata::{BrokerInfo, FORMAT_PLACEMENT};
+use crate::metadata::{BrokerInfo, check_format_version};
 use crate::partition::localized_state;
 use crate::read::backup::{BackupEntry, PartitionManifest};
 use crate::replication::{LogRestorer, Peer, ReplicatedStateMachine, state_of_checkpoint};
@@ -46,7 +45,7 @@ pub struct ClusterRestore {
 fn invalid(part: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("{part} is not expected here: a newer release may have written it"),
+        format!("{part} is not expected here: name a file that `aklight backup` wrote"),
     )
 }
 
@@ -85,6 +84,8 @@ impl ClusterRestore {
         match part {
             FIRST_PART => {
                 let BackupHeader { format, id } = serde_json::from_slice(bytes)?;
+                check_format_version(format).map_err(io::Error::other)?;
+
                 // Brokers that were restored with different lists must not take each other for members.
                 let peers: String =
                     self.peers.iter().map(|it| format!("{}@{},", it.id, it.address)).collect();
@@ -93,7 +94,7 @@ impl ClusterRestore {
                 if self.peers.len() == 1 {
                     self.cluster = rand::random();
                 }
-                if format == FORMAT { Ok(()) } else { Err(invalid(part)) }
+                Ok(())
             }
             METADATA_PART => {
                 let (metadata, streams) = read_metadata(bytes)?;
@@ -103,8 +104,7 @@ impl ClusterRestore {
                 };
                 self.reduced_streams =
                     streams.iter().filter(is_reduced).map(|it| it.name.clone()).collect();
-                let streams =
-                    streams.relocated(&ids, metadata.format_version() >= FORMAT_PLACEMENT);
+                let streams = streams.relocated(&ids);
                 self.transactions_version = transactions_version(&metadata);
                 self.metadata = Some((bytes.to_vec(), streams));
                 Ok(())

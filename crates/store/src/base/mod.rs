@@ -73,7 +73,8 @@ impl PartitionBase {
     }
 
     /// Returns the manifest for a snapshot that ends at `end`, where the sender's Raft log begins. The base can already
-    /// reach further, while a purge is in progress. It ends earlier if an older release has purged the log.
+    /// reach further, while a purge is in progress.
+    /// If it ends earlier, the records in between are lost, and the snapshot starts at `end`.
     pub fn manifest_at(&self, end: Offset) -> BaseManifest {
         let BaseManifest { bounds, mut files } = self.manifest();
         files.retain(|file| file.end <= end.0);

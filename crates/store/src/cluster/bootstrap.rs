@@ -204,8 +204,7 @@ impl Bootstrapper<'_> {
         }
         if has_entries || self.initial_members.len() <= 1 {
             // This broker forms a cluster by itself. Either it is the only initial member, or it has earlier data
-            // (`has_entries`) but no cluster id. Such data is from the first version of AKLight, which supported only
-            // single brokers.
+            // (`has_entries`) but no cluster id, because its `broker.json` was lost.
             self.dir.set_cluster(&random_id(), Vec::new())?;
             return Ok(self.bootstrap_single());
         }

@@ -29,8 +29,7 @@ pub(super) struct HandshakeRequest {
     pub(super) initial_members: Vec<(u64, String)>,
     /// Whether the broker that sends this message wants to join the cluster now.
     pub(super) join: bool,
-    /// The highest format version of stored data that the sender can read; 0 if its release does not send this field.
-    #[serde(default)]
+    /// The highest format version of stored data that the sender can read.
     pub(super) format_version: u32,
 }
 
@@ -48,22 +47,14 @@ pub(super) struct HandshakeResponse {
     /// it, is a member, or is expected to join. Any other broker gets the cluster's short name.
     pub(super) cluster: String,
     incarnation: String,
-    /// A random id that the broker creates at each start. It is empty if the broker's release is older than 0.1.0. It
-    /// is also empty in responses to brokers outside the cluster (see [`Self::redact`]).
-    #[serde(default)]
+    /// A random id that the broker creates at each start. It is empty in responses to brokers outside the cluster (see
+    /// [`Self::redact`]).
     pub(super) process: String,
     pub(super) initial_members: Vec<(u64, String)>,
     pub(super) status: MemberStatus,
     /// Whether the requesting broker still votes in a Raft group, as far as the responding broker knows.
-    #[serde(default = "default_true")]
     is_voter: bool,
     pub(super) brokers: Vec<(u64, String)>,
-}
-
-/// Older releases do not send the field `counted_on`. The default is true, so that a removed broker does not shut down
-/// while its vote may still be needed.
-const fn default_true() -> bool {
-    true
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

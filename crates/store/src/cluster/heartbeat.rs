@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use super::faults::{FaultInjector, InjectedFault};
 use super::messages::from_json;
 use crate::events::EventLog;
-use crate::metadata::{FORMAT_STREAMS, FORMAT_VERSION, MetadataStore};
+use crate::metadata::{FORMAT_VERSION, MetadataStore};
 use crate::partition::{PartitionState, Partitions};
 use crate::replication::{GroupId, PeerError, Peers, RaftGroup, Role, RpcKind};
 use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
@@ -44,29 +44,20 @@ pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(2500);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerStatus {
     /// The fault that was injected into the broker for testing, if any.
-    #[serde(default)]
     pub fault: Option<InjectedFault>,
     /// The version of the broker.
-    #[serde(default)]
     pub version: String,
-    /// The highest format version of stored data that the broker can read; 0 from releases that do not report it.
-    #[serde(default)]
+    /// The highest format version of stored data that the broker can read.
     pub format_version: u32,
     /// The version of the broker's table of streams.
-    #[serde(default)]
     pub streams_version: u64,
-    /// The time on the broker's host, in microseconds since the Unix epoch. It is 0 if the broker's release is older
-    /// than 0.1.0.
-    #[serde(default)]
+    /// The time on the broker's host, in microseconds since the Unix epoch.
     pub clock_us: u64,
     /// Whether the broker that requested this status was removed from the cluster.
-    #[serde(default)]
     pub removed: bool,
     /// If the status request named a consumer: whether that consumer is connected to the responding broker.
-    #[serde(default)]
     pub has_consumer: bool,
     /// The status of each Raft group of which the broker has a replica, in the order of their ids.
-    #[serde(default)]
     pub groups: Vec<GroupStatus>,
 }
 
@@ -94,46 +85,32 @@ pub struct GroupStatus {
     /// The id of the Raft group: 0 for the metadata, 1 for partition 0, and so on.
     pub group: u32,
     /// The current Raft term.
-    #[serde(default)]
     pub term: u64,
     /// The leader, as far as the broker knows.
-    #[serde(default)]
     pub leader: Option<u64>,
     /// Whether the broker itself leads the group.
-    #[serde(default)]
     pub is_leader: bool,
     /// The index of the last entry in the broker's replica of the log.
-    #[serde(default)]
     pub last: Option<u64>,
     /// The broker's commit index.
-    #[serde(default)]
     pub committed: Option<u64>,
     /// The brokers that vote.
-    #[serde(default)]
     pub voters: Vec<u64>,
     /// The non-voting members.
-    #[serde(default)]
     pub learners: Vec<u64>,
     /// Whether the set of voters is being changed.
-    #[serde(default)]
     pub membership_changing: bool,
     /// Whether the set of voters is committed, and not being changed.
-    #[serde(default)]
     pub membership_committed: bool,
     /// The match index of each replica. Only leaders report this.
-    #[serde(default)]
     pub replicas: BTreeMap<u64, Option<u64>>,
     /// The log start offset.
-    #[serde(default)]
     pub start: u64,
     /// The last stable offset: the high watermark, unless a transaction is open.
-    #[serde(default)]
     pub end: u64,
     /// The disk space that the broker's replica of the log takes, in bytes.
-    #[serde(default)]
     pub bytes: u64,
     /// The reason why the broker's replica of the log accepts no more writes; `None` if it accepts them.
-    #[serde(default)]
     pub failed: Option<String>,
     /// Whether the partition has a topic that does not begin with `$`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -331,7 +308,7 @@ impl FailureDetector {
     /// Compares this host's clock with those of the other brokers. Returns whether this host's clock is wrong. Emits a
     /// warning when the clock has just become wrong.
     fn compare_clocks(&self, was_skewed: bool) -> bool {
-        let alive = self.live_heartbeats().filter(|last| last.status.clock_us > 0);
+        let alive = self.live_heartbeats();
         let clocks: Vec<_> = alive.map(|last| (last.status.clock_us, last.monotonic_us)).collect();
         let skew_us = self.timestamps.sync_with_peers(&clocks);
         let is_skewed = skew_us.unsigned_abs() > CLOCK_SKEW_US_MAX;
@@ -348,11 +325,11 @@ impl FailureDetector {
 
     async fn send_heartbeat(&self, broker: BrokerId) {
         let sent_us = self.timestamps.local_clocks_us().1;
-        let is_partial = self.heartbeats.lock().get(&broker).is_some_and(|last| {
-            // The cluster's own version counts too, because until it is raised a broker may be downgraded.
-            last.status.format_version.min(self.metadata.state().format_version()) >= FORMAT_STREAMS
-                && Instant::now() < last.full_status_due
-        });
+        let is_partial = self
+            .heartbeats
+            .lock()
+            .get(&broker)
+            .is_some_and(|last| Instant::now() < last.full_status_due);
         let kind = if is_partial { RpcKind::ActiveStatus } else { RpcKind::Status };
         let response =
             self.peers.call(broker, GroupId::Metadata, kind, Bytes::new(), RPC_TIMEOUT).await;

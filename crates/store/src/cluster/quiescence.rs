@@ -76,8 +76,6 @@ impl QuiescenceMonitor {
 
     pub async fn run(self: Arc<Self>) {
         let (mut pollers, mut campaigns) = (BTreeMap::new(), CampaignLimiter::default());
-        // A cluster has streams only if all its brokers understand the polls.
-        let _ = self.partitions.watch_streams().wait_for(|streams| streams.version() > 0).await;
         loop {
             let others: BTreeSet<_> = self.peers.others().iter().map(|peer| peer.id).collect();
             for broker in &others {

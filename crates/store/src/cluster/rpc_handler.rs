@@ -173,10 +173,10 @@ impl PeerRpcHandler {
                 self.me, message.to
             ));
         }
-        if message.version.abs_diff(WIRE_VERSION) > 1 {
+        if message.version != WIRE_VERSION {
             return refuse(format!(
-                "broker {} uses version {} of the protocol between brokers, and this broker version {WIRE_VERSION}: upgrade one release at a time",
-                message.from, message.version
+                "broker {} uses version {} of the protocol between brokers, and broker {} version {WIRE_VERSION}: run the same release on both",
+                message.from, message.version, self.me
             ));
         }
         let Some(kind) = RpcKind::from_number(message.kind) else {

@@ -2,8 +2,7 @@
 //!
 //! The files `DIR/{id}/{id}.key` are first written without a broker, from the cluster's secret alone. That gives only
 //! the original value of a key. If the key has been renewed since, this task writes the current value into the file,
-//! which clients read again at each login. The task also restores a built-in key that an older release let an
-//! administrator delete or restrict.
+//! which clients read again at each login.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -14,10 +13,8 @@ use aklight_auth::BUILT_IN_KEYS;
 use aklight_log::Disk;
 use tokio::time::sleep;
 
-use super::format_version::enable_accounts;
 use crate::data_dir;
 use crate::error::StoreError;
-use crate::metadata::MetadataCommand;
 use crate::read::barrier::READ_TIMEOUT;
 use crate::replication::spawn_blocking_io;
 use crate::store::Store;
@@ -54,21 +51,11 @@ async fn refresh_key(
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => String::from_utf8_lossy(&read.map_err(file_error)?).into_owned(),
     };
-    if authenticator.built_in_repair(id).is_none()
-        && authenticator.built_in_replacement(id, &stored).is_none()
-    {
+    if authenticator.built_in_replacement(id, &stored).is_none() {
         return Ok(());
     }
     // Several brokers may share the file. One whose accounts are out of date must not write a revoked key into it.
     metadata.barrier(READ_TIMEOUT).await?;
-    if let Some(change) = authenticator.built_in_repair(id) {
-        enable_accounts(store, &change).await?;
-        metadata.write(&MetadataCommand::Accounts(change)).await?;
-        let text = format!(
-            "the built-in key {id} had been deleted or restricted, and was restored with a new secret"
-        );
-        events.warn("keys", text);
-    }
     if let Some(key) = authenticator.built_in_replacement(id, &stored) {
         let (disk, path) = (disk.clone(), file.clone());
         spawn_blocking_io(move || overwrite(&*disk, &path, &key)).await.map_err(file_error)?;

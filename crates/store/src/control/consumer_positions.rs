@@ -7,11 +7,10 @@ use aklight_common::PartitionOffsets;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::format_version::raise_format_version;
 use super::quorum::RPC_TIMEOUT;
 use crate::cluster::request_status;
 use crate::error::StoreError;
-use crate::metadata::{FORMAT_DELETE_CONSUMER, FORMAT_QUEUES, MetadataCommand, OverdueConsumers};
+use crate::metadata::{MetadataCommand, OverdueConsumers};
 use crate::replication::Role;
 use crate::store::Store;
 
@@ -19,13 +18,9 @@ use crate::store::Store;
 /// as a new consumer does.
 ///
 /// # Errors
-/// When no consumer has that id, when the consumer is connected, or when a broker of the cluster runs a release
-/// that does not know this command yet.
+/// When no consumer has that id, or the consumer is connected.
 pub(super) async fn delete_consumer(store: &Store, id: &str) -> Result<String, StoreError> {
     check_disconnected(store, id).await?;
-    // The cluster's format version is raised only after all checks have passed. Raising it prevents a downgrade to the
-    // previous release, and a refused request must not have this effect.
-    raise_format_version(store, FORMAT_DELETE_CONSUMER).await?;
     delete(store, id).await
 }
 
@@ -39,13 +34,11 @@ pub async fn rewind_consumer(
     positions: &PartitionOffsets,
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
-    raise_format_version(store, FORMAT_QUEUES).await?;
     let (consumer, positions) = (id.to_owned(), positions.clone());
     Ok(store.metadata.reset(&MetadataCommand::Rewind { consumer, positions }).await?)
 }
 
-/// Sets the positions of a persistent consumer in the partitions that `positions` names. The cluster must support
-/// streams.
+/// Sets the positions of a persistent consumer in the partitions that `positions` names.
 ///
 /// # Errors
 /// When no consumer has that id, or the consumer is connected.
@@ -97,7 +90,7 @@ pub async fn expire_consumers(store: Arc<Store>) {
             continue;
         }
         let error = delete_expired(&store, expired).await.err().map(|reason| reason.to_string());
-        // An error such as a broker of an older release may last for weeks, so it is reported only once.
+        // An error such as a full disk may last for a long time, so it is reported only once.
         if let Some(reason) = error.as_ref().filter(|_| error != last_error) {
             let text = format!("the positions of expired consumers are not deleted yet: {reason}");
             store.events.warn("expiry", text);
@@ -108,10 +101,6 @@ pub async fn expire_consumers(store: Arc<Store>) {
 
 async fn delete_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<(), StoreError> {
     for (id, last_seen_us) in expired {
-        // Older versions of the data format cannot record that a consumer's offsets were deleted.
-        // `raise_format_version` switches the cluster to a version that can, and fails if the cluster cannot switch
-        // yet.
-        raise_format_version(store, FORMAT_DELETE_CONSUMER).await?;
         // Call `is_connected` first, and then check that the time of the consumer's last activity (`last_seen_us`) is
         // unchanged. In this order, the second check notices a consumer that reconnects while `is_connected` queries
         // the other brokers.

@@ -14,11 +14,8 @@ use std::time::Duration;
 use aklight_common::BrokerId;
 use tokio::time::Instant;
 
-use super::raise_format_version;
 use crate::error::StoreError;
-use crate::metadata::{
-    ClientState, ClientStateChange, FORMAT_CLIENT_STATES, MetadataCommand, StateOwner,
-};
+use crate::metadata::{ClientState, ClientStateChange, MetadataCommand, StateOwner};
 use crate::replication::Role;
 use crate::store::Store;
 
@@ -126,7 +123,6 @@ impl Store {
         // This is read first, so that only one of several concurrent calls begins an epoch.
         let replaces = stored_claim(self).map_or(0, |claim| claim.version);
         let CoordinatorState::Claimable(value) = coordinator_state(self) else { return Ok(()) };
-        Box::pin(raise_format_version(self, FORMAT_CLIENT_STATES)).await?;
         let token = *self.coordinator_token.get_or_init(rand::random);
         self.state_owners.lock().insert(token);
         let claim = ClientState {

@@ -11,7 +11,6 @@
 //! Authorization is not done here: every request comes through the store handle, which checks permissions.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, PartitionId};
@@ -20,19 +19,15 @@ use tokio::time::{sleep, timeout};
 use super::consumer_positions::delete_consumer;
 use super::placement::placement_brokers;
 use super::quorum::{check_quorum_without, format_ids, is_reachable};
-use super::raise_format_version;
 use crate::cluster::{
     FAULT_DELAY_MS_MAX, GroupStatus, InjectedFault, TransferLeaderRequest, faults_disabled_message,
     to_json,
 };
 use crate::error::StoreError;
-use crate::metadata::{BrokerInfo, FORMAT_PLACEMENT, MemberStatus, MetadataCommand};
+use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
 use crate::replication::{GroupId, PeerError, RpcKind};
 use crate::store::Store;
-use crate::streams::{Assignment, Liveness, REPLICAS_DEFAULT, StreamTable};
-
-/// How long a new broker waits for the first assignments, which are planned once a second.
-const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::streams::{Assignment, Liveness};
 
 /// How long a request waits for its change to be carried out. The time is long enough for several elections. It also
 /// allows for a change that takes several steps, because the reconciler carries out one step per second.
@@ -236,7 +231,6 @@ async fn set_decommissioning(
                 stream.name
             )));
         }
-        raise_format_version(store, FORMAT_PLACEMENT).await?;
     } else if !store.metadata.state().is_decommissioning(broker) {
         return Err(StoreError::Refused(format!("broker {broker} is not being decommissioned")));
     }
@@ -435,21 +429,6 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
                 "{peer} is the address of broker {other}, which is alive: use another address"
             ));
         }
-    }
-    // With assignments, the new broker receives only its share. If a broker cannot confirm the format now, the leader of
-    // the metadata tries again later.
-    if brokers.len() >= REPLICAS_DEFAULT
-        && brokers.keys().all(|id| store.failure_detector.is_alive(*id))
-        && raise_format_version(store, FORMAT_PLACEMENT).await.is_ok()
-    {
-        let is_assigned = |streams: &Arc<StreamTable>| {
-            let mut placed =
-                streams.iter().filter(|it| !it.is_on_all_brokers()).flat_map(|it| it.partitions());
-            placed.all(|id| streams.assignment(id).is_some())
-        };
-        // A partition without a leader gets its assignment later, and until then a replica on every broker.
-        let _ = timeout(ASSIGNMENT_TIMEOUT, store.partitions.watch_streams().wait_for(is_assigned))
-            .await;
     }
     let command = MetadataCommand::ExpectBroker { broker: broker.0, peer: peer.to_owned() };
     store.metadata.write(&command).await?;

@@ -47,7 +47,6 @@ pub use consumer_positions::{expire_consumers, reset_consumer, rewind_consumer};
 pub use coordinator::CoordinatorEpoch;
 pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
-pub use format_version::{enable_accounts, raise_format_version};
 pub use membership::{ClusterChange, apply_change};
 pub use placement::{available_brokers, creation, place_partitions, run_placement};
 pub use readiness::{AlertingCheck, ReadinessFailure};

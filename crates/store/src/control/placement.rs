@@ -12,12 +12,11 @@ use aklight_common::{BrokerId, PartitionId};
 use tokio::time::{sleep, timeout};
 
 use super::quorum::check_quorum_without;
-use super::raise_format_version;
-use crate::metadata::{FORMAT_PLACEMENT, MetadataCommand};
+use crate::metadata::MetadataCommand;
 use crate::replication::GroupId;
 use crate::streams::{
-    Liveness, NEW_PARTITIONS_MAX, PlacementBroker, PlacementBrokers, PlacementPlanner,
-    REPLICAS_DEFAULT, Stream, StreamChange, StreamDefinition,
+    Liveness, NEW_PARTITIONS_MAX, PlacementBroker, PlacementBrokers, PlacementPlanner, Stream,
+    StreamChange, StreamDefinition,
 };
 use crate::{Store, StoreError};
 
@@ -69,10 +68,7 @@ pub fn place_partitions(
     let mut voters: Vec<_> =
         store.metadata.group().voters().into_iter().filter(|id| !store.is_removed(*id)).collect();
     let mut replicas = Vec::new();
-    if state.format_version() >= FORMAT_PLACEMENT
-        && !stream.is_on_all_brokers()
-        && !brokers.is_empty()
-    {
+    if !stream.is_on_all_brokers() && !brokers.is_empty() {
         let mut planner = PlacementPlanner::new(&streams, &brokers);
         // The table refuses a higher number.
         replicas.extend((0..count.min(NEW_PARTITIONS_MAX)).map(|_| planner.place(stream)));
@@ -109,14 +105,6 @@ pub async fn run_placement(store: Arc<Store>) {
 }
 
 async fn update_assignments(store: &Store) -> Result<(), StoreError> {
-    if store.metadata.state().members().len() > REPLICAS_DEFAULT
-        || store.partitions.has_object_store()
-    {
-        raise_format_version(store, FORMAT_PLACEMENT).await?;
-    }
-    if store.metadata.state().format_version() < FORMAT_PLACEMENT {
-        return Ok(());
-    }
     let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
     let groups = store.failure_detector.groups().into_iter().filter(|it| it.is_leader);
     let led: BTreeMap<_, _> = groups

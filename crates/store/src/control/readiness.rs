@@ -122,7 +122,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
 #[derive(Default, Deserialize)]
 struct ConsumerStatus {
     state: String,
-    /// False until the consumer has evaluated a record after its start. Older releases do not write this field.
+    /// False until the consumer has evaluated a record after its start.
     evaluating: Option<bool>,
 }
 

@@ -18,6 +18,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::coordinator::record_coordinator;
+use super::format_version::raise_format_version;
 use super::placement::placement_brokers;
 use super::quorum::format_ids;
 use super::replica_changes::{DesiredMembers, ReconcileStep};
@@ -177,6 +178,7 @@ impl Reconciler {
         {
             tracing::debug!(%error, "the stored settings are not encrypted again yet");
         }
+        self.update_format_version().await;
         results.iter().any(|(_, outcome)| outcome.has_changed)
     }
 
@@ -225,6 +227,20 @@ impl Reconciler {
         store.shutdown_reason.send_replace(Some(ShutdownReason::Removed));
     }
 
+    /// Raises the cluster's format version if this broker leads the metadata, and records it in the data directory.
+    async fn update_format_version(&self) {
+        let metadata = &self.store.metadata;
+        if metadata.group().is_leader()
+            && let Err(error) = raise_format_version(&self.store).await
+        {
+            tracing::debug!(%error, "the format version is not raised yet");
+        }
+
+        if let Err(error) = self.data_dir.raise_format_version(metadata.state().format_version()) {
+            tracing::warn!(%error, "cannot record the format version");
+        }
+    }
+
     /// Stores the other members of the cluster in the data directory.
     fn save_peers(&self, brokers: &BTreeMap<BrokerId, BrokerInfo>) {
         if brokers.is_empty() {
@@ -243,8 +259,7 @@ impl Reconciler {
     async fn announce(&self, brokers: &BTreeMap<BrokerId, BrokerInfo>, status: MemberStatus) {
         let me = self.store.broker;
         let is_current = brokers.get(&me) == Some(&self.own_info);
-        let may_announce = matches!(status, MemberStatus::Member | MemberStatus::Expected)
-            || (brokers.is_empty() && status == MemberStatus::Unknown);
+        let may_announce = matches!(status, MemberStatus::Member | MemberStatus::Expected);
         if is_current || !may_announce {
             return;
         }

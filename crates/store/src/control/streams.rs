@@ -10,11 +10,10 @@ use aklight_protocol::api::StreamSettings;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::format_version::raise_format_version;
 use super::quorum::RPC_TIMEOUT;
 use crate::cluster::{request_status, request_streams_version};
 use crate::error::StoreError;
-use crate::metadata::{FORMAT_SERIES, FORMAT_STREAMS, MetadataCommand};
+use crate::metadata::MetadataCommand;
 use crate::partition::Partition;
 use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use crate::replication::{GroupId, Role};
@@ -27,8 +26,8 @@ use crate::streams::{
 /// The backoff of the steps that wait for a leader or for other brokers.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The backoff while a broker runs a release without streams.
-const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The backoff while the table of streams refuses a built-in stream.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest time that a fence waits for the other brokers, and then for the records that they routed before.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
@@ -136,17 +135,16 @@ pub async fn wait_until_closed(
     ))
 }
 
-/// Raises the format version, and creates the built-in streams unless they exist.
+/// Creates the built-in streams unless they exist.
 ///
 /// # Errors
-/// When a broker runs a release without streams, or the metadata cannot be written.
+/// When the metadata cannot be written.
 pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
     for (name, topics) in [(AUDIT_STREAM, &[AUDIT_TOPIC][..]), (STATE_STREAM, &STATE_TOPICS)] {
         let exists = || store.partitions.streams().get(name).is_some();
         if exists() {
             continue;
         }
-        raise_format_version(store, FORMAT_STREAMS).await?;
         store.metadata.barrier(READ_TIMEOUT).await?;
         let creation =
             built_in_stream(store, rand::random::<u64>().max(SERIES_STREAM_ID + 1), name, topics);
@@ -156,10 +154,7 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
             .or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
     }
     // Creating it here gives it the same partition in every new cluster.
-    if store.metadata.state().format_version() >= FORMAT_SERIES {
-        enable_series(store).await?;
-    }
-    Ok(())
+    enable_series(store).await
 }
 
 fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> StreamChange {
@@ -175,13 +170,12 @@ fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> Strea
     super::creation(store, stream, 1)
 }
 
-/// Raises the format version, and creates the stream `series` unless it exists.
+/// Creates the stream `series` unless it exists.
 async fn enable_series(store: &Store) -> Result<(), StoreError> {
     let exists = || store.partitions.streams().by_id(SERIES_STREAM_ID).is_some();
     if exists() {
         return Ok(());
     }
-    raise_format_version(store, FORMAT_SERIES).await?;
     store.metadata.barrier(READ_TIMEOUT).await?;
     let streams = store.partitions.streams();
     // If the claim of a user's stream is in the way, the series stay in the streams that they are in.
@@ -213,17 +207,14 @@ pub async fn enable_streams_now(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Creates the built-in streams as soon as all brokers support them.
+/// Creates the built-in streams as soon as the metadata has a leader.
 pub async fn create_built_in_streams(store: Arc<Store>) {
     while store.partitions.streams().by_id(SERIES_STREAM_ID).is_none() {
         let is_leader = matches!(store.metadata.group().role(), Role::Leader(_));
-        let enable = async {
-            enable_streams(&store).await?;
-            enable_series(&store).await
-        };
         // A success without the stream means that the table of streams is full.
-        let is_refused = is_leader && matches!(enable.await, Ok(()) | Err(StoreError::Refused(_)));
-        sleep(if is_refused { UPGRADE_CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
+        let is_refused = is_leader
+            && matches!(enable_streams(&store).await, Ok(()) | Err(StoreError::Refused(_)));
+        sleep(if is_refused { REFUSED_INTERVAL } else { RETRY_INTERVAL }).await;
     }
 }
 

@@ -16,13 +16,12 @@ use aklight_common::PartitionId;
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::raise_format_version;
 use crate::data_dir::BACKUP_LOCK_FILE;
 use crate::error::StoreError;
 use crate::metadata::transactions::{
     TransactionChange, TransactionMetadata, TransactionState, TransactionalProducer, split_key,
 };
-use crate::metadata::{ClientStateChange, FORMAT_TRANSACTIONS, MetadataCommand};
+use crate::metadata::{ClientStateChange, MetadataCommand};
 use crate::partition::transactions::TransactionMarker;
 use crate::store::Store;
 
@@ -44,12 +43,11 @@ const ID_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Writes a command for the table of transactions.
 ///
 /// # Errors
-/// When a broker runs a release without transactions, or it is not certain that the command is stored.
+/// When it is not certain that the command is stored.
 pub async fn change_transactions(
     store: &Store,
     change: TransactionChange,
 ) -> Result<(), StoreError> {
-    Box::pin(raise_format_version(store, FORMAT_TRANSACTIONS)).await?;
     Ok(Box::pin(store.metadata.write(&MetadataCommand::Transaction(change))).await?)
 }
 

@@ -13,7 +13,6 @@ use aklight_auth::{
 };
 
 use super::StoreHandle;
-use crate::control;
 use crate::error::StoreError;
 use crate::metadata::MetadataCommand;
 use crate::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
@@ -258,7 +257,6 @@ impl StoreHandle {
     /// Stores a change in the metadata, and records it in the audit log.
     async fn commit(&self, change: DirectoryChange, action: &str) -> Result<(), StoreError> {
         let Store { metadata, .. } = &*self.store;
-        control::enable_accounts(&self.store, &change).await?;
         // The audit entry is made first, because the change may take effect even if the client disconnects or the write
         // times out.
         self.principal.audit(action);

@@ -17,8 +17,7 @@ use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
 use crate::metadata::{
-    ClientState, ClientStateChange, FORMAT_CLIENT_STATES, MetadataCommand, STATES_BYTES_MAX,
-    StateOwner, Will,
+    ClientState, ClientStateChange, MetadataCommand, STATES_BYTES_MAX, StateOwner, Will,
 };
 use crate::read::barrier::READ_TIMEOUT;
 use crate::store::Store;
@@ -63,15 +62,6 @@ pub(super) fn can_view(acl: &Acl, consumer: &str) -> bool {
 }
 
 impl StoreHandle {
-    /// Makes sure that every broker of the cluster supports saved states, retained records, and gapless producers. This
-    /// includes [`Self::enable_headers`].
-    ///
-    /// # Errors
-    /// When a broker runs an older release.
-    pub async fn enable_client_states(&self) -> Result<(), StoreError> {
-        control::raise_format_version(&self.store, FORMAT_CLIENT_STATES).await
-    }
-
     /// Waits until this broker has every state that any broker has saved.
     ///
     /// # Errors
@@ -249,7 +239,6 @@ impl ClientStateHandle {
         old: Option<&ClientState>,
         new: Option<ClientState>,
     ) -> Result<bool, StoreError> {
-        self.handle.enable_client_states().await?;
         let change = match self.change(old, new) {
             // The space was computed for a state that another change has replaced.
             Err(StoreError::Busy(_)) if version(self.get().as_deref()) != version(old) => {

@@ -200,8 +200,6 @@ impl StoreHandle {
             }
             ConsumerKind::Kafka => match self.saved_state(KAFKA_MEMBERS, "", &consumer.id) {
                 None => Some(false),
-                // A coordinator of an older release renews the members only twice a day.
-                Some(_) if !self.supports_streams() => None,
                 Some(members) => has_kafka_members(&members, self.now_us() / 1000).ok(),
             },
             ConsumerKind::Mqtt => Some(state?.owner.is_some()),

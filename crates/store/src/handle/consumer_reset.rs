@@ -101,7 +101,7 @@ impl StoreHandle {
     /// theirs. `only` selects one topic or pattern of a Kafka group.
     ///
     /// # Errors
-    /// `Refused` if the consumer is connected, or a broker runs an older release. `Denied` if the principal may not
+    /// `Refused` if the consumer is connected. `Denied` if the principal may not
     /// change it. `OutOfRange`, `NoPartition` or `Invalid` if the target is not valid. Those of [`Self::consumer`].
     pub async fn reset_consumer(
         &self,
@@ -110,7 +110,6 @@ impl StoreHandle {
         only: Option<&Pattern>,
     ) -> Result<ConsumerView, StoreError> {
         let consumer = self.find_idle_consumer(selector, "reset").await?;
-        self.enable_streams().await?;
         if only.is_some() && consumer.kind != ConsumerKind::Kafka {
             let text = "only a Kafka group has positions for each topic: leave out the pattern";
             return Err(StoreError::Invalid(text.to_owned()));

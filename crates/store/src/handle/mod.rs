@@ -57,7 +57,6 @@ pub use transactions::{TRANSACTION_TIMEOUT_MS_MAX, TransactionError, Transaction
 
 use crate::control::{self, ClusterChange};
 use crate::error::StoreError;
-use crate::metadata::FORMAT_HEADERS;
 use crate::partition::{AppendOutcome, PartitionProxy, PartitionState};
 use crate::read::scan::IsolationLevel;
 use crate::read::{barrier, latest};
@@ -198,16 +197,6 @@ impl StoreHandle {
         BatchWriter::new(self.store.clone(), Some(self.principal.clone()))
     }
 
-    /// Makes sure that every broker of the cluster can read records with headers. Call it before such a record is added
-    /// to a [`BatchWriter`].
-    ///
-    /// # Errors
-    /// When a broker runs an older release, or the principal may not write to the record's `topic`.
-    pub async fn enable_headers(&self, topic: &str) -> Result<(), StoreError> {
-        writer::authorize_topic(&self.principal, topic)?;
-        control::raise_format_version(&self.store, FORMAT_HEADERS).await
-    }
-
     /// Stores a record. Returns its offset once a majority has the record on disk.
     ///
     /// # Errors
@@ -229,9 +218,6 @@ impl StoreHandle {
         &self,
         records: &[Record<'_>],
     ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
-        if let Some(record) = records.iter().find(|record| !record.attributes.is_none()) {
-            self.enable_headers(record.topic).await?;
-        }
         let mut writer = self.writer();
         writer.reserve(
             records.iter().map(|it| it.topic.len() + it.key.len() + it.payload.len()).sum(),

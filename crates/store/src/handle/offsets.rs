@@ -12,7 +12,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use super::StoreHandle;
 use crate::error::StoreError;
 use crate::partition::query::query_all;
-use crate::partition::retained::original;
 use crate::read::queries::{RetainedPosition, RetainedQuery, TopicsQuery};
 use crate::read::reader;
 use crate::read::remote::read_at_positions;
@@ -177,8 +176,7 @@ impl StoreHandle {
         }
     }
 
-    /// Passes the records at these positions to `sink`, in the order of the log. If a record is an older release's copy of
-    /// a retained message, `sink` gets it with the original topic. Records that were deleted, or that the
+    /// Passes the records at these positions to `sink`, in the order of the log. Records that were deleted, or that the
     /// principal may not read, are left out.
     ///
     /// # Errors
@@ -191,17 +189,15 @@ impl StoreHandle {
         let acl = self.principal.acl()?;
         let reading =
             read_at_positions(&self.store.partitions, positions.to_vec(), |id, offset, record| {
-                let record = original(record);
                 if acl.can_read(record.topic.as_bytes()) {
-                    sink(id, offset, &record);
+                    sink(id, offset, record);
                 }
             });
         reading.await
     }
 
-    /// Finds the retained record (as in MQTT) of each topic that matches `pattern`. Only records that were first stored
-    /// before `ends` (an offset for each partition) count. Each item holds the record's partition, its original offset,
-    /// and its current offset, which differ only if an older release has copied the record. Pass the current offset to [`Self::read_at`].
+    /// Finds the position of the retained record (as in MQTT) of each topic that matches `pattern`. Only records before
+    /// `ends` (an offset for each partition) count.
     ///
     /// # Errors
     /// When a partition cannot be reached.
@@ -209,18 +205,15 @@ impl StoreHandle {
         &self,
         pattern: &Pattern,
         ends: &PartitionOffsets,
-    ) -> Result<Vec<(PartitionId, Offset, Offset)>, StoreError> {
+    ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
         let (query, mut newest) = (RetainedQuery(vec![pattern.clone()]), BTreeMap::new());
         for (partition, entries) in
             query_all(self.store.partitions.covering(&query.0), &query).await?
         {
-            for RetainedPosition { topic, first, current, time_us, is_cleared } in entries {
-                let is_sent = !is_cleared && first < ends.get(partition.id).0;
-                let entry = (
-                    time_us,
-                    partition.id,
-                    is_sent.then_some((partition.id, Offset(first), Offset(current))),
-                );
+            for RetainedPosition { topic, offset, time_us, is_cleared } in entries {
+                let is_sent = !is_cleared && offset < ends.get(partition.id).0;
+                let entry =
+                    (time_us, partition.id, is_sent.then_some((partition.id, Offset(offset))));
                 newest.entry(topic).and_modify(|known| *known = entry.max(*known)).or_insert(entry);
                 tokio::task::consume_budget().await;
             }

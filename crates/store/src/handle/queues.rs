@@ -24,12 +24,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::StoreHandle;
 use crate::error::StoreError;
-use crate::metadata::FORMAT_QUEUES;
 use crate::partition::queues::{QueueWriteResult, ReceiveRequest};
 use crate::partition::{AppendOutcome, Partition};
 use crate::queues::{self, DeliveredMessages, QueueRequest};
 use crate::read::barrier::{self, READ_TIMEOUT, SHORT_READ_TIMEOUT};
-use crate::{control, writer};
 
 /// The maximum number of attempts to change a queue's settings while other clients change them too.
 const UPDATE_ATTEMPTS_MAX: usize = 16;
@@ -59,21 +57,6 @@ pub struct QueueHandle {
 }
 
 impl StoreHandle {
-    /// Whether every broker of the cluster is known to support queues.
-    fn queues_enabled(&self) -> bool {
-        self.store.metadata.state().format_version() >= FORMAT_QUEUES
-    }
-
-    /// Makes sure that every broker supports queues. Call it before a message is added to a
-    /// [`BatchWriter`](crate::BatchWriter).
-    ///
-    /// # Errors
-    /// When a broker runs an older release, or the principal may not write to the message's `topic`.
-    pub async fn enable_queues(&self, topic: &str) -> Result<(), StoreError> {
-        writer::authorize_topic(&self.principal, topic)?;
-        control::raise_format_version(&self.store, FORMAT_QUEUES).await
-    }
-
     /// Returns the queues that the principal may see, in the order of their names. If a partition's leader does not
     /// respond within a second, the message counts of its queues may be out of date.
     ///
@@ -81,13 +64,11 @@ impl StoreHandle {
     /// When the principal's credential is no longer valid.
     pub async fn queues(&self) -> Result<Vec<QueueView>, StoreError> {
         let acl = self.principal.acl()?;
-        if self.queues_enabled() {
-            barrier::confirm_replicas(
-                self.store.partitions.default.iter().collect(),
-                Instant::now() + SHORT_READ_TIMEOUT,
-            )
-            .await;
-        }
+        barrier::confirm_replicas(
+            self.store.partitions.default.iter().collect(),
+            Instant::now() + SHORT_READ_TIMEOUT,
+        )
+        .await;
         let mut views = Vec::new();
         for partition in &self.store.partitions.default {
             let (table, _) = partition.queues.advanced_table();
@@ -213,7 +194,6 @@ impl QueueHandle {
     pub async fn create(&self, settings: QueueSettings) -> Result<bool, StoreError> {
         self.authorize("create", can_use)?;
         self.check_settings(&settings, None)?;
-        control::raise_format_version(&self.handle.store, FORMAT_QUEUES).await?;
         self.catch_up().await?;
         if self.exists().await? {
             return Ok(false);
@@ -328,9 +308,6 @@ impl QueueHandle {
     /// messages are stored.
     pub async fn send(&self, messages: &[OutgoingMessage<'_>]) -> Result<Vec<u64>, StoreError> {
         let (topic, mut writer) = (self.name.topic(), self.handle.writer());
-        if !self.handle.queues_enabled() {
-            self.handle.enable_queues(&topic).await?;
-        }
         for OutgoingMessage { group, payload, attributes } in messages {
             writer
                 .add(&Record { attributes: *attributes, ..Record::new(&topic, group, payload) })?;
@@ -393,7 +370,6 @@ impl QueueHandle {
     pub async fn receive(&self, params: ReceiveRequest) -> Result<DeliveredMessages, StoreError> {
         self.validate_receive(&params)?;
         let store = &self.handle.store;
-        control::raise_format_version(store, FORMAT_QUEUES).await?;
         let (queue, worker) = (self.name.clone(), self.handle.principal.to_string());
         let request = QueueRequest::Receive { queue, params, worker };
         let forbidden = async {
@@ -524,9 +500,9 @@ impl QueueHandle {
         if let Some(id) = id {
             let event =
                 QueueEvent::Move { messages: vec![IdRange(id, 1)], to, is_dead_letter: false };
-            // The leader of an older release does not confirm a move.
-            let exists = self.with_queue(|queue| queue.offset_of(id))?.flatten().is_some();
-            if !exists || self.write(event).await?.confirmed == [false] {
+            // No event is written for an unknown id.
+            let exists = self.with_queue(|queue| queue.contains(id))? == Some(true);
+            if !exists || self.write(event).await?.confirmed != [true] {
                 return Err(StoreError::NoQueue(format!(
                     "queue {} has no message {id}",
                     self.name

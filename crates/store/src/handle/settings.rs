@@ -19,11 +19,8 @@ use aklight_tsdb::DAY_MS;
 use serde_json::{Map, Value};
 
 use super::StoreHandle;
-use crate::control;
 use crate::error::StoreError;
-use crate::metadata::{
-    FORMAT_SETTINGS, MetadataCommand, SettingChange, StoredSetting, setting_key,
-};
+use crate::metadata::{MetadataCommand, SettingChange, StoredSetting, setting_key};
 use crate::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 
 /// The limits on the settings of one kind, and on the JSON of one setting. Every checkpoint of the metadata holds all.
@@ -159,7 +156,7 @@ impl StoreHandle {
     /// Stores a setting, or deletes it if `fields` is `None`. `replaces` is the revision that it has now, or 0.
     ///
     /// # Errors
-    /// `Refused` if the revision differs, a limit is reached, or a broker runs an older release. Other errors are those
+    /// `Refused` if the revision differs, or a limit is reached. Other errors are those
     /// of [`Self::setting_to_change`].
     pub async fn change_setting(
         &self,
@@ -175,7 +172,6 @@ impl StoreHandle {
         }
         let setting =
             fields.map(|fields| self.encrypted(kind, &key, fields, replaces)).transpose()?;
-        control::raise_format_version(&self.store, FORMAT_SETTINGS).await?;
         // The audit entry is made first, because the change may take effect even if the write times out.
         let action = match &setting {
             Some(setting) => {

@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
-use crate::metadata::{FORMAT_PLACEMENT, FORMAT_STREAMS};
 use crate::read::barrier;
 use crate::read::barrier::{READ_TIMEOUT, ReadScope};
 use crate::retention::release_older;
@@ -39,24 +38,10 @@ pub(super) fn can_view(acl: &Acl, stream: &Stream) -> bool {
 }
 
 impl StoreHandle {
-    /// Whether every broker of the cluster supports streams and producers' timestamps.
-    #[must_use]
-    pub fn supports_streams(&self) -> bool {
-        self.store.metadata.state().format_version() >= FORMAT_STREAMS
-    }
-
     /// Returns a number that rises whenever a stream is created, changed or deleted.
     #[must_use]
     pub fn streams_version(&self) -> u64 {
         self.store.partitions.streams().version()
-    }
-
-    /// Makes sure that [`Self::supports_streams`] is true.
-    ///
-    /// # Errors
-    /// `Refused` if a broker runs an older release, and `Unavailable` if that is not known yet.
-    pub async fn enable_streams(&self) -> Result<(), StoreError> {
-        control::enable_streams(&self.store).await
     }
 
     /// Returns the streams of which the principal may read, write or administer a topic, in the order of creation.
@@ -119,12 +104,8 @@ impl StoreHandle {
         self.store.partitions.has_object_store()
     }
 
-    /// Checks that a local retention size can be honored, and makes sure that all brokers support it.
-    async fn check_local_retention(
-        &self,
-        settings: &StreamSettings,
-        validate_only: bool,
-    ) -> Result<(), StoreError> {
+    /// Checks that a local retention size can be honored.
+    fn check_local_retention(&self, settings: &StreamSettings) -> Result<(), StoreError> {
         match settings.local_retention_bytes {
             Some(1..) if !self.has_object_store() => Err(StoreError::Refused(
                 "a local retention size needs tiered storage: start the brokers with --object-store".to_owned(),
@@ -132,17 +113,12 @@ impl StoreHandle {
             Some(1..) if settings.kafka_configs.get("remote.storage.enable").is_some_and(|it| it == "false") => Err(StoreError::Refused(
                 "a local retention size needs tiered storage: remove the Kafka setting remote.storage.enable=false".to_owned(),
             )),
-            Some(_) if !validate_only => control::raise_format_version(&self.store, FORMAT_PLACEMENT).await,
             _ => Ok(()),
         }
     }
 
-    /// Checks the replication factor in the settings of a stream, and makes sure that all brokers support it.
-    async fn check_replication_factor(
-        &self,
-        settings: &mut StreamSettings,
-        validate_only: bool,
-    ) -> Result<(), StoreError> {
+    /// Checks the replication factor in the settings of a stream.
+    fn check_replication_factor(&self, settings: &StreamSettings) -> Result<(), StoreError> {
         let (Some(replicas), brokers) = (settings.replicas, self.broker_count()) else {
             return Ok(());
         };
@@ -150,14 +126,6 @@ impl StoreHandle {
             return Err(StoreError::Invalid(format!(
                 "the number of replicas must be from 1 to the number of brokers, which is {brokers}"
             )));
-        }
-        if validate_only {
-            return Ok(());
-        }
-        match control::raise_format_version(&self.store, FORMAT_PLACEMENT).await {
-            // An older release keeps a replica on every broker, which fulfills the request.
-            Err(StoreError::Refused(_)) if replicas == brokers => settings.replicas = None,
-            raised => raised?,
         }
         Ok(())
     }
@@ -236,9 +204,8 @@ impl StoreHandle {
     /// Creates a stream, and waits until it accepts records. With `validate_only`, only checks that it could.
     ///
     /// # Errors
-    /// `Invalid` for invalid settings. `Refused` if the name exists, a claim conflicts with another stream, a quota is
-    /// exceeded, or a broker runs an older release. `Denied` if a permission is missing. In these cases nothing has
-    /// changed.
+    /// `Invalid` for invalid settings. `Refused` if the name exists, a claim conflicts with another stream, or a quota
+    /// is exceeded. `Denied` if a permission is missing. In these cases nothing has changed.
     pub async fn create_stream(
         &self,
         new: NewStream,
@@ -256,12 +223,12 @@ impl StoreHandle {
                 |acl: &Acl| acl.has(Permission::Write, claim) || acl.has(Permission::Admin, claim);
             acl = self.principal.authorize(&action, format_args!("write {claim}"), allows)?;
         }
-        self.enable_streams().await?;
+        control::enable_streams(&self.store).await?;
         self.catch_up(ReadScope::Patterns(&topics)).await?;
-        let mut settings =
+        let settings =
             StreamSettings { replicas: new.replicas.or(new.settings.replicas), ..new.settings };
-        self.check_replication_factor(&mut settings, validate_only).await?;
-        self.check_local_retention(&settings, validate_only).await?;
+        self.check_replication_factor(&settings)?;
+        self.check_local_retention(&settings)?;
         let is_admin = acl.has(Permission::Admin, &Pattern::all());
         let stream = Stream {
             id: rand::random::<u64>().max(1),
@@ -324,7 +291,7 @@ impl StoreHandle {
 )).into());
         }
         if new.local_retention_bytes != old.local_retention_bytes {
-            self.check_local_retention(&new, validate_only).await?;
+            self.check_local_retention(&new)?;
         }
         if new.replicas != old.replicas && !stream.is_on_all_brokers() {
             let majority =
@@ -337,7 +304,7 @@ impl StoreHandle {
                 );
                 return Err(StoreError::Refused(text).into());
             }
-            self.check_replication_factor(&mut new, validate_only).await?;
+            self.check_replication_factor(&new)?;
         }
         let action =
             format!("set the stream {name} to {}", serde_json::to_string(&new).unwrap_or_default());
@@ -477,10 +444,7 @@ impl StoreHandle {
             }
             error => error,
         })?;
-        let brokers = match self.store.metadata.state().format_version() >= FORMAT_PLACEMENT {
-            true => self.broker_count() as usize,
-            false => 1,
-        };
+        let brokers = self.broker_count() as usize;
         let needed = replicas_per_broker(&new, brokers);
         if needed > partitions_max.max(replicas_per_broker(&old, brokers)) {
             return Err(StoreError::Refused(format!(

@@ -11,11 +11,8 @@ use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
 use aklight_protocol::api::{NewStream, StreamView};
 
 use super::StoreHandle;
-use crate::control;
 use crate::error::StoreError;
-use crate::metadata::{
-    DeletedRange, FORMAT_QUEUES, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange,
-};
+use crate::metadata::{DeletedRange, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange};
 use crate::partition::query::query_all;
 use crate::partition::{Partition, PartitionProxy};
 use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
@@ -150,8 +147,8 @@ impl StoreHandle {
         self.stream_view(self.store.partitions.streams().for_topic(topic), self.broker_count())
     }
 
-    /// Whether this broker knows a topic: a stream other than `default` claims it, it has or recently had records that
-    /// were not deleted with it, or a release without streams has created it.
+    /// Whether this broker knows a topic: a stream other than `default` claims it, or it has or recently had records
+    /// that were not deleted with it.
     #[must_use]
     pub fn is_known_topic(&self, topic: &str) -> bool {
         let partitions = &self.store.partitions;
@@ -161,7 +158,6 @@ impl StoreHandle {
         };
         !partitions.streams().for_topic(topic).is_default()
             || partitions.default.iter().any(has_records)
-            || self.store.metadata.state().topics(|registry| registry.is_created(topic))
     }
 
     /// Returns a topic that matches `pattern`, is accepted by `predicate`, and has records that were not deleted.
@@ -202,10 +198,7 @@ impl StoreHandle {
         {
             self.read_barrier(ReadScope::Patterns(patterns)).await?;
         }
-        let mut counts: BTreeMap<_, _> = self.store.metadata.state().topics(|topics| {
-            let created = topics.created().filter(|topic| pattern.matches(topic));
-            created.map(|topic| (topic.to_owned(), 0)).collect()
-        });
+        let mut counts = BTreeMap::new();
         let streams = self.store.partitions.streams();
         let claimed = streams
             .iter()
@@ -243,7 +236,7 @@ impl StoreHandle {
         }
     }
 
-    /// Returns the records of a topic that a marker would hide, or `None` if the topic has no records and no marker.
+    /// Returns the records of a topic that a marker would hide, or `None` if the topic has no records.
     async fn shared_records(
         &self,
         topic: &Pattern,
@@ -260,9 +253,7 @@ impl StoreHandle {
             (deleted.end > self.deleted_before(topic.as_str(), partition.id).0).then_some(deleted)
         });
         let found: Vec<_> = found.collect();
-        let is_created =
-            self.store.metadata.state().topics(|registry| registry.is_created(topic.as_str()));
-        Ok((is_created || !found.is_empty()).then_some(found))
+        Ok((!found.is_empty()).then_some(found))
     }
 
     /// Creates a topic, with a stream of its own that has the partitions and settings of `stream`. The name and the topics
@@ -327,11 +318,10 @@ impl StoreHandle {
         let Some(deleted) = self.shared_records(&pattern).await? else { return Ok(own.is_some()) };
         self.authorize_read(std::slice::from_ref(&pattern))?;
         self.audit(&format!("delete the topic {topic}"));
-        control::raise_format_version(store, FORMAT_QUEUES).await?;
         let starts = store
             .partitions
             .positions(store.partitions.proxies().iter().map(|it| (it.id, it.start_offset())));
-        let change = TopicChange { name: topic.to_string(), exists: false, deleted, starts };
+        let change = TopicChange { name: topic.to_string(), deleted, starts };
         store.metadata.write(&MetadataCommand::Topic(change.clone())).await?;
         store.metadata.request_checkpoint();
         if store.metadata.state().topics(|topics| topics.has_applied(&change)) {

@@ -19,7 +19,7 @@ use crate::metadata::transactions::{
     GroupOffsets, ProducerEpoch, TransactionChange, TransactionMetadata, TransactionState,
     TransactionalProducer, UNASSIGNED, producer_key, split_key,
 };
-use crate::metadata::{ClientState, ClientStateChange, FORMAT_TRANSACTIONS};
+use crate::metadata::{ClientState, ClientStateChange};
 use crate::partition::series::is_sample_topic;
 
 /// The longest timeout of a transaction, in milliseconds. Kafka's `transaction.max.timeout.ms` has the same default.
@@ -95,8 +95,8 @@ impl StoreHandle {
     /// If it returns false, the request ends without a further change.
     ///
     /// # Errors
-    /// When the principal may write no topic, the id is not valid, or a broker runs a release without transactions.
-    pub async fn transaction<'a>(
+    /// When the principal may write no topic, or the id is not valid.
+    pub fn transaction<'a>(
         &'a self,
         id: &str,
         guard: &'a (dyn Fn() -> bool + Sync),
@@ -108,7 +108,6 @@ impl StoreHandle {
                 "a transactional id must have 1 to {ID_BYTES_MAX} bytes"
             )));
         }
-        control::raise_format_version(&self.store, FORMAT_TRANSACTIONS).await?;
         Ok(TransactionHandle { handle: self, key: self.own_producer_key(id), guard })
     }
 

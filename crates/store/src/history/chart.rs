@@ -81,8 +81,8 @@ struct LineSteps<'a> {
 }
 
 impl Chart {
-    /// Divides `range` into at most `points` steps of at least `step_ms_min`.
-    fn new(range: &Range<i64>, points: usize, step_ms_min: i64) -> Self {
+    /// Divides `range` into at most `points` steps.
+    fn new(range: &Range<i64>, points: usize) -> Self {
         let with_unit = |unit_ms: i64| {
             let from = range.start - range.start.rem_euclid(unit_ms);
             let step = (range.end - from)
@@ -91,13 +91,15 @@ impl Chart {
                 .next_multiple_of(unit_ms.cast_unsigned());
             Self { from, to: range.end, step: step.cast_signed(), series: Vec::new() }
         };
-        let first = with_unit(
-            if range.end - range.start <= SHORT_RANGE_MS { 1 } else { MINUTE_MS }.max(step_ms_min),
-        );
+        let first =
+            with_unit(if range.end - range.start <= SHORT_RANGE_MS { 1 } else { MINUTE_MS });
         let units = STEP_UNITS_MS.into_iter().filter(|_| range.end - range.start > SHORT_RANGE_MS);
-        units.fold(first, |chart, unit_ms| {
-            if chart.step >= unit_ms && unit_ms > step_ms_min { with_unit(unit_ms) } else { chart }
-        })
+        units.fold(
+            first,
+            |chart, unit_ms| {
+                if chart.step >= unit_ms { with_unit(unit_ms) } else { chart }
+            },
+        )
     }
 }
 
@@ -145,33 +147,6 @@ impl LineSteps<'_> {
         Ok(())
     }
 
-    /// Adds the hourly values that were imported from an earlier release, for the hours before the first sample. Returns
-    /// whether there were any.
-    fn add_rollups(&mut self, columns: [Option<&SelectedSeries>; 4]) -> Result<bool, StoreError> {
-        let end_ms =
-            self.steps.values().next().map_or(*self.times().end() + 1, |step| step.first_ms);
-        let times = *self.times().start()..=end_ms - HOUR_MS;
-        let [means, others @ ..] = columns.map(|series| {
-            series.map(|it| it.samples(&times)).transpose().map(Option::unwrap_or_default)
-        });
-        let (means, others) = (means?, others.into_iter().collect::<Result<Vec<_>, _>>()?);
-        for (ms, mean) in means.iter() {
-            let [min, max, count] = [0, 1, 2].map(|column| {
-                others[column].times.binary_search(&ms).ok().map(|it| others[column].values[it])
-            });
-            let count = count.map_or(1, |count| (count as u32).max(1));
-            let (min, max) = (min.unwrap_or(mean), max.unwrap_or(mean));
-            self.add(Summary {
-                count: count.into(),
-                min,
-                max,
-                sum: mean * f64::from(count),
-                ..Summary::new(ms, mean)
-            });
-        }
-        Ok(!means.times.is_empty())
-    }
-
     fn points(&self) -> Vec<(i64, f64, f64, f64)> {
         // Rounding may put the mean just outside its bounds, and the sum may overflow.
         let mean = |it: &Summary| rounded(it.sum / it.count as f64).min(it.max).max(it.min);
@@ -204,30 +179,16 @@ impl HistoryReader {
     /// # Errors
     /// `Invalid` if it would have too many lines, and the errors of every query.
     pub fn chart(&self, request: &ChartRequest) -> Result<Chart, StoreError> {
-        self.chart_with_step(request, 1)
-    }
-
-    fn chart_with_step(
-        &self,
-        request: &ChartRequest,
-        step_ms_min: i64,
-    ) -> Result<Chart, StoreError> {
         let ChartRequest { patterns, fields, range, points, .. } = request;
         // The samples of a host whose clock is further off have the time of their arrival.
         let offset_ms = Some(request.clock_offset_ms)
             .filter(|ms| TIME_WINDOW_MS.contains(&ms.saturating_neg()))
             .unwrap_or_default();
-        let slack_ms = if range.end - range.start > SHORT_RANGE_MS || step_ms_min > 1 {
-            STEP_UNITS_MS[3]
-        } else {
-            0
-        };
+        let slack_ms = if range.end - range.start > SHORT_RANGE_MS { STEP_UNITS_MS[3] } else { 0 };
         let times = range.start - slack_ms - offset_ms..=range.end - 1 - offset_ms;
         let is_needed = |field: &str| field == "unit" || fields.iter().any(|it| it == field);
         let topics = self.topics(patterns, &is_needed, &times.clone().into())?;
-        let has_line = |topic: &TopicSeries, field: &str| {
-            topic.find(field, kind::NUMBER).or(topic.find(field, kind::ROLLUPS[0])).is_some()
-        };
+        let has_line = |topic: &TopicSeries, field: &str| topic.find(field, kind::NUMBER).is_some();
         let count: usize = topics
             .values()
             .map(|topic| fields.iter().filter(|field| has_line(topic, field)).count())
@@ -237,7 +198,7 @@ impl HistoryReader {
                 "this request selects {count} series, but the limit is {LINES_MAX}: use a narrower pattern, or fewer fields"
             )));
         }
-        let chart = Chart::new(range, (*points).min(POINTS_MAX / count.max(1)), step_ms_min);
+        let chart = Chart::new(range, (*points).min(POINTS_MAX / count.max(1)));
         let (mut metadata, mut series) = (self.metadata_of(&topics, *times.start())?, Vec::new());
         for (topic, stored) in &topics {
             for field in fields {
@@ -246,11 +207,6 @@ impl HistoryReader {
                     .find(field, kind::NUMBER)
                     .map(|it| line.add_samples(self, it))
                     .transpose()?;
-                if line.add_rollups(kind::ROLLUPS.map(|kind| stored.find(field, kind)))?
-                    && chart.step % HOUR_MS != 0
-                {
-                    return self.chart_with_step(request, HOUR_MS);
-                }
                 let unit = match (&stored.labels, stored.find("unit", kind::JSON)) {
                     _ if field != VALUE || line.steps.is_empty() => None,
                     (Some(labels), _) => Some(metadata.of_series(labels)?.unit),

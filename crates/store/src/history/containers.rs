@@ -127,15 +127,8 @@ impl HistoryReader {
         topic: LabelMatcher<'_>,
         range: SelectRange,
     ) -> Result<Vec<SelectedSeries>, StoreError> {
-        let (is_field, is_sample) = (
-            |field: &str| metrics.iter().any(|it| it.field() == field),
-            |it: &str| !kind::ROLLUPS.contains(&it),
-        );
-        let (field, kind) = (
-            LabelMatcher::satisfies(FIELD, "", &is_field),
-            LabelMatcher::satisfies(KIND, "", &is_sample),
-        );
-        self.select(&[topic, field, kind], range)
+        let is_field = |field: &str| metrics.iter().any(|metric| metric.field() == field);
+        self.select(&[topic, LabelMatcher::satisfies(FIELD, "", &is_field)], range)
     }
 
     /// Returns the names of the container metrics that have samples in `times`. Unlike [`Self::container_views`], it does

@@ -19,7 +19,6 @@ use super::HistoryReader;
 use super::topics::{MetadataReader, TopicSeries, field_of};
 use crate::error::StoreError;
 use crate::series::queries::{RecentSamplesQuery, SeriesQuery};
-use crate::series::{KIND, kind};
 
 /// A topic is decoded a day at a time, or a minute at a time if a day has more samples than this.
 const WINDOW_SAMPLES_MAX: usize = 4 << 20;
@@ -218,9 +217,8 @@ impl HistoryReader {
         let mut topics: BTreeMap<_, _> =
             self.topics(std::slice::from_ref(pattern), &|_| true, &range)?;
         topics.retain(|topic, stored| {
-            stored.series.retain(|series| !kind::ROLLUPS.contains(&series.labels.get(KIND)));
             stored.series.sort_by(|one, other| one.labels.cmp(&other.labels));
-            !stored.series.is_empty() && filter(topic, stored.labels.as_ref())
+            filter(topic, stored.labels.as_ref())
         });
         let metadata = self.metadata_of(&topics, *range.times.start())?;
         Ok(RowReader {

@@ -131,7 +131,7 @@ impl HistoryReader {
     ) -> Result<MetadataReader, StoreError> {
         let matchers = [
             LabelMatcher::satisfies(TOPIC, series::PREFIX, is_needed),
-            LabelMatcher::satisfies(FIELD, METADATA_FIELD, &|_| true),
+            LabelMatcher::equals(FIELD, METADATA_FIELD),
         ];
         let mut reader = MetadataReader::default();
         for series in self

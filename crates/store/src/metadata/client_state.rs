@@ -189,7 +189,7 @@ impl ClientStateTable {
     }
 
     /// Whether a change leaves `RESERVE_BYTES` of its account's quota free. This is checked before the change is
-    /// written, and not in `apply`, because `apply` must give the same result as on brokers of the previous release.
+    /// written.
     pub fn leaves_account_reserve(&self, change: &ClientStateChange) -> bool {
         change.state.as_ref().is_none_or(|new| {
             let (added_bytes, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);

@@ -10,7 +10,7 @@ use aklight_common::Pattern;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{FORMAT_STREAMS, MetadataCommand, MetadataStore};
+use super::{MetadataCommand, MetadataStore};
 
 /// The maximum number of patterns that are stored for a consumer.
 pub const CONSUMER_PATTERNS_MAX: usize = 128;
@@ -75,7 +75,7 @@ impl MetadataStore {
         self.patterns_notify.notify_one();
     }
 
-    /// Writes the queued patterns. They stay queued while a broker runs a release that does not know the command.
+    /// Writes the queued patterns.
     pub(super) async fn run_pattern_writer(&self) {
         loop {
             if self.pending_patterns.lock().is_empty() {
@@ -88,7 +88,7 @@ impl MetadataStore {
                 pending.retain(|id, new| {
                     state.has_consumer(id) && state.patterns(id).as_ref() != Some(&*new)
                 });
-                if pending.is_empty() || state.format_version() < FORMAT_STREAMS {
+                if pending.is_empty() {
                     continue;
                 }
                 std::iter::from_fn(|| pending.pop_first()).take(COMMAND_CONSUMERS_MAX).collect()

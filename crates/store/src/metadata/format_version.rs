@@ -2,71 +2,46 @@
 
 use std::io;
 
-use crate::replication::unsupported_format_error;
+use crate::replication::{WIRE_VERSION, unsupported_format_error};
 
-/// The highest format version that this release reads. A cluster writes data of a version above 0 only after
-/// `MetadataCommand::RaiseFormatVersion` has allowed that version. The command is sent only if every member can read
-/// the new version.
-///
-/// | version | what is new |
-/// |---|---|
-/// | 0 | 0.1.0 before December 2026 |
-/// | 1 | `MetadataCommand::DeleteConsumer`; records with [attributes](aklight_common::record::RecordAttributes) |
-/// | 2 | `MetadataCommand::Accounts` |
-/// | 3 | queues |
-/// | 4 | `MetadataCommand::States`; retained records; producers that may not skip sequence numbers |
-/// | 5 | the permission `machine NAME` |
-/// | 6 | streams; the base of a partition; producers' timestamps; `MetadataCommand::SetPatterns` and `SetPositions` |
-/// | 7 | the blocks of the series store in checkpoints and snapshots; the stream `series` |
-/// | 8 | `MetadataCommand::Setting` |
-/// | 9 | assignments; `MetadataCommand::SetDecommissioning`; files in object storage |
-/// | 10 | `MetadataCommand::Transaction`; markers, and records with the branch of a transaction |
-pub const FORMAT_VERSION: u32 = 10;
+/// The highest format version that this release reads. A cluster writes data of a version only after
+/// `MetadataCommand::Create` or `RaiseFormatVersion` has allowed it.
+pub const FORMAT_VERSION: u32 = 12;
 
-/// The first format version with transactions. A cluster uses it when a producer first has a transactional id.
-pub const FORMAT_TRANSACTIONS: u32 = 10;
+/// The lowest format version that this release reads, at which a new cluster begins.
+pub const FORMAT_VERSION_MIN: u32 = 12;
 
-/// The first format version at which a partition need not be on every broker, or on any disk. A cluster of up to three
-/// brokers uses it only if a stream has a replication factor, or a broker has an object store.
-pub const FORMAT_PLACEMENT: u32 = 9;
+// Brokers send stored data to each other, so they must refuse a broker whose data they would refuse.
+const _: () = assert!(WIRE_VERSION == FORMAT_VERSION_MIN);
 
-/// The first format version at which the metadata holds settings.
-pub const FORMAT_SETTINGS: u32 = 8;
+/// Why this release does not read some data. The message follows the name of the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum FormatError {
+    /// The data has a format that is no longer read.
+    #[error(
+        "it was written by an older release, and this one reads no format before version {FORMAT_VERSION_MIN}: use the release that wrote it, or start a new cluster in an empty directory"
+    )]
+    Older,
+    /// The data has this format version, which is not known yet.
+    #[error(
+        "it was written by a newer release in format version {0}, and this one reads up to version {FORMAT_VERSION}: use that release or a later one"
+    )]
+    Newer(u32),
+}
 
-/// The first format version with the series store. It is used as soon as every member supports it, because an earlier
-/// release would forget the blocks, which hold the only copy of purged samples.
-pub const FORMAT_SERIES: u32 = 7;
-
-/// The first format version with streams. Unlike the earlier ones, it is used as soon as every member supports it,
-/// because retention and the audit log depend on it.
-pub const FORMAT_STREAMS: u32 = 6;
-
-/// The first format version at which an account can have the permission `machine NAME`.
-pub const FORMAT_HOST_KEYS: u32 = 5;
-
-/// The first format version with three features: saved states of clients, retained records, and gapless producers. The
-/// clients of Kafka and MQTT need these features.
-pub const FORMAT_CLIENT_STATES: u32 = 4;
-
-/// The first format version at which partitions have queues.
-pub const FORMAT_QUEUES: u32 = 3;
-
-/// The first format version at which the metadata holds accounts and sessions.
-pub const FORMAT_ACCOUNTS: u32 = 2;
-
-/// The first format version at which persistent consumers can be removed.
-pub const FORMAT_DELETE_CONSUMER: u32 = 1;
-
-/// The first format version at which records can have headers, a null key or a null payload.
-pub const FORMAT_HEADERS: u32 = 1;
-
-/// Refuses a format version that this release does not know. Otherwise this release would misread the data, or lose the
-/// parts that it cannot read.
-pub(super) fn check_format_version(version: u32) -> io::Result<()> {
-    if version <= FORMAT_VERSION {
-        return Ok(());
+impl From<FormatError> for io::Error {
+    fn from(error: FormatError) -> Self {
+        unsupported_format_error(&error.to_string())
     }
-    Err(unsupported_format_error(&format!(
-        "its format version is {version}, and this release supports up to {FORMAT_VERSION}"
-    )))
+}
+
+/// Refuses a format version that this release would misread, or of which it would lose parts.
+pub const fn check_format_version(version: u32) -> Result<(), FormatError> {
+    if version < FORMAT_VERSION_MIN {
+        Err(FormatError::Older)
+    } else if version > FORMAT_VERSION {
+        Err(FormatError::Newer(version))
+    } else {
+        Ok(())
+    }
 }

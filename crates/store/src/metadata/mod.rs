@@ -25,15 +25,13 @@ use aklight_common::{Offset, PartitionId, PartitionOffsets};
 pub use client_state::{ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will};
 pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
 pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
-pub use format_version::{
-    FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_DELETE_CONSUMER, FORMAT_HEADERS,
-    FORMAT_HOST_KEYS, FORMAT_PLACEMENT, FORMAT_QUEUES, FORMAT_SERIES, FORMAT_SETTINGS,
-    FORMAT_STREAMS, FORMAT_TRANSACTIONS, FORMAT_VERSION,
-};
+pub use format_version::{FORMAT_VERSION, FORMAT_VERSION_MIN, FormatError, check_format_version};
 use parking_lot::Mutex;
 pub use settings::{SettingChange, StoredSetting, setting_key};
 pub use state_machine::offline_accounts::{read_accounts, read_streams};
-pub use state_machine::{BrokerInfo, MemberStatus, MetadataCommand, MetadataStateMachine};
+pub use state_machine::{
+    BrokerInfo, MemberStatus, MetadataCommand, MetadataStateMachine, strip_format_line,
+};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -115,7 +113,7 @@ struct PendingOffsets {
 
 fn register_command(consumer: &str, positions: &PartitionOffsets) -> MetadataCommand {
     let positions = positions.clone();
-    MetadataCommand::Register { consumer: consumer.to_owned(), positions, replaces: None }
+    MetadataCommand::Register { consumer: consumer.to_owned(), positions }
 }
 
 /// A persistent consumer that is connected to this broker.
@@ -386,7 +384,9 @@ impl MetadataStore {
         brokers: BTreeMap<u64, BrokerInfo>,
         streams: Option<Arc<StreamTable>>,
     ) -> Result<(), MetadataError> {
-        self.write(&MetadataCommand::Create { partitions, brokers, streams }).await?;
+        let format_version = FORMAT_VERSION_MIN;
+        self.write(&MetadataCommand::Create { format_version, partitions, brokers, streams })
+            .await?;
         self.group.request_checkpoint();
         Ok(())
     }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::client_state::{ClientStateChange, ClientStateTable, StateListeners};
 use super::consumer_patterns::{self, ConsumerPatterns};
-use super::format_version::{FORMAT_STREAMS, check_format_version};
+use super::format_version::{FORMAT_VERSION_MIN, FormatError, check_format_version};
 use super::settings::{SettingChange, SettingTable};
 use super::topics::{TopicChange, TopicRegistry};
 use super::transactions::{TransactionChange, TransactionTable};
@@ -36,10 +36,11 @@ use crate::streams::{StreamChange, StreamTable};
 pub enum MetadataCommand {
     /// Creates the cluster.
     Create {
+        /// The format version at which the cluster begins.
+        format_version: u32,
         /// The number of partitions of the stream `default`. It never changes.
         partitions: u32,
         /// The brokers that form the cluster.
-        #[serde(default)]
         brokers: BTreeMap<u64, BrokerInfo>,
         /// The streams whose logs the data directory has, if its metadata was lost.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -71,9 +72,6 @@ pub enum MetadataCommand {
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
         positions: PartitionOffsets,
-        /// Another consumer that is removed to make space for the new consumer. Only earlier releases wrote this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        replaces: Option<String>,
     },
     /// Raises the cluster's format version. Brokers may then write the newer formats.
     RaiseFormatVersion { format_version: u32 },
@@ -89,7 +87,7 @@ pub enum MetadataCommand {
     SetPositions { consumer: String, positions: PartitionOffsets },
     /// Records what persistent consumers subscribe to, by their ids.
     SetPatterns(BTreeMap<String, ConsumerPatterns>),
-    /// Creates or deletes a topic.
+    /// Deletes a topic.
     Topic(TopicChange),
     /// Changes the saved states of clients.
     States(Vec<ClientStateChange>),
@@ -110,16 +108,12 @@ pub enum MetadataCommand {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerInfo {
     /// The random id of the broker's data directory (see `data_dir`). It is empty until the broker has joined.
-    #[serde(default)]
     pub incarnation: String,
     /// The address at which other brokers reach this broker.
-    #[serde(default)]
     pub peer: String,
     /// The address at which clients reach this broker.
-    #[serde(default)]
     pub client: String,
     /// The address of this broker's HTTP server.
-    #[serde(default)]
     pub http: String,
     /// The addresses at which Kafka clients reach this broker, one for each listener.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -150,24 +144,17 @@ pub enum MemberStatus {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Metadata {
     /// The highest format version that the cluster's logs may contain.
-    #[serde(default)]
     format_version: u32,
-    #[serde(default)]
     partitions: Option<u32>,
-    #[serde(default)]
     brokers: BTreeMap<u64, BrokerInfo>,
-    #[serde(default)]
     retired: BTreeSet<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     decommissioning: BTreeSet<u64>,
-    #[serde(default)]
     preferred: BTreeMap<u32, u64>,
-    #[serde(default)]
     consumers: BTreeMap<String, PartitionOffsets>,
     /// The time of each consumer's last registration or acknowledgement, in microseconds since the Unix epoch. The
     /// times may differ between brokers. That is harmless, because brokers do not each decide which consumers have
     /// expired. One broker decides, and writes a command that names the consumer to remove.
-    #[serde(default)]
     last_seen_us: BTreeMap<String, u64>,
     #[serde(default, skip_serializing_if = "AccountDirectory::is_new")]
     directory: AccountDirectory,
@@ -258,7 +245,7 @@ impl MetadataStateMachine {
         self.state.read().directory.has_applied(change)
     }
 
-    /// Calls `f` with the created and the deleted topics. `f` must be quick, because it blocks metadata changes.
+    /// Calls `f` with the deleted topics. `f` must be quick, because it blocks metadata changes.
     pub fn topics<T>(&self, f: impl FnOnce(&TopicRegistry) -> T) -> T {
         f(&self.state.read().topics)
     }
@@ -417,13 +404,12 @@ impl Metadata {
                 self.directory.apply(change, index, time_us / 1_000_000)
             }
             MetadataCommand::Stream(change) => self.change_streams(&change),
-            MetadataCommand::Create { partitions, brokers, streams } => {
+            MetadataCommand::Create { format_version, partitions, brokers, streams } => {
                 if self.partitions.is_none() {
                     self.partitions = Some(partitions);
                     self.brokers = brokers;
-                    if streams.is_some() {
-                        (self.streams, self.format_version) = (streams, FORMAT_STREAMS);
-                    }
+                    self.streams = streams;
+                    self.format_version = format_version;
                 }
             }
             MetadataCommand::ExpectBroker { broker, peer } => {
@@ -476,19 +462,9 @@ impl Metadata {
             }
             MetadataCommand::Topic(change) => self.topics.apply(change),
             MetadataCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
-            MetadataCommand::Register { consumer, positions, replaces } => {
-                if let Some(replaced) = replaces {
-                    self.delete_consumer(&replaced);
-                }
+            MetadataCommand::Register { consumer, positions } => {
                 self.last_seen_us.insert(consumer.clone(), time_us);
                 self.consumers.entry(consumer).or_insert(positions);
-                if self.last_seen_us.len() < self.consumers.len() {
-                    // Some consumers have no time of last activity, because an older release did not store it. They get
-                    // the current time.
-                    for existing in self.consumers.keys() {
-                        self.last_seen_us.entry(existing.clone()).or_insert(time_us);
-                    }
-                }
             }
             MetadataCommand::Acknowledge { acknowledged } => {
                 let streams = self.streams();
@@ -516,23 +492,12 @@ impl Metadata {
         }
     }
 
+    /// Ignores a broker that was not expected to join, or whose id belongs to a member with another data directory.
     fn announce(&mut self, broker: u64, info: BrokerInfo) {
-        // Normally only a broker that is already in the list of brokers is accepted. But AKLight's first release
-        // supported only one broker and stored no such list. So if the list is empty (`is_first`), the broker is added
-        // to it.
-        let is_first = self.brokers.is_empty() && self.retired.is_empty();
-        match self.brokers.get_mut(&broker) {
-            Some(existing)
-                if existing.incarnation.is_empty() || existing.incarnation == info.incarnation =>
-            {
-                *existing = info;
-            }
-            None if is_first => {
-                self.brokers.insert(broker, info);
-            }
-            // The broker is not accepted. Either its id belongs to a member with another data directory, or no broker
-            // with this id was expected to join.
-            _ => {}
+        if let Some(existing) = self.brokers.get_mut(&broker)
+            && (existing.incarnation.is_empty() || existing.incarnation == info.incarnation)
+        {
+            *existing = info;
         }
     }
 }
@@ -546,9 +511,13 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             ));
         }
         let command = serde_json::from_slice(&entry.body.bytes).map_err(|error| {
-            unsupported_format_error(&format!("a command cannot be read: {error}"))
+            unsupported_format_error(&format!(
+                "a command cannot be read ({error}): use the release that wrote it"
+            ))
         })?;
-        if let MetadataCommand::RaiseFormatVersion { format_version } = command {
+        if let MetadataCommand::Create { format_version, .. }
+        | MetadataCommand::RaiseFormatVersion { format_version } = command
+        {
             check_format_version(format_version)?;
         }
         let changes_accounts = matches!(command, MetadataCommand::Accounts(_));
@@ -580,11 +549,9 @@ impl ReplicatedStateMachine for MetadataStateMachine {
     fn checkpoint(&self) -> io::Result<Vec<u8>> {
         let state = self.state.read();
         let mut checkpoint = Vec::new();
-        if state.format_version > 0 {
-            // The first line gives the format version, and deliberately makes the checkpoint invalid JSON. Releases
-            // that predate format versions then refuse the checkpoint, instead of dropping unknown fields.
-            writeln!(checkpoint, "{FORMAT_VERSION_PREFIX}{}", state.format_version)?;
-        }
+        // The state has no version until the cluster is created.
+        let version = state.format_version.max(FORMAT_VERSION_MIN);
+        writeln!(checkpoint, "{FORMAT_VERSION_PREFIX}{version}")?;
         serde_json::to_writer(&mut checkpoint, &*state)?;
         Ok(checkpoint)
     }
@@ -601,19 +568,22 @@ impl ReplicatedStateMachine for MetadataStateMachine {
     }
 }
 
-/// The text that begins every checkpoint of format version 1 or higher. The version follows on the same line, and the
-/// metadata on the next line.
-const FORMAT_VERSION_PREFIX: &str = "level ";
+/// The text that begins every checkpoint. The version follows on the same line, and the metadata on the next line.
+const FORMAT_VERSION_PREFIX: &str = "format ";
+
+/// Checks the format version in the first line of the metadata's checkpoint, and returns the rest.
+pub fn strip_format_line(checkpoint: &[u8]) -> Result<&[u8], FormatError> {
+    let rest =
+        checkpoint.strip_prefix(FORMAT_VERSION_PREFIX.as_bytes()).ok_or(FormatError::Older)?;
+    let end = memchr::memchr(b'\n', rest).unwrap_or(rest.len());
+    let version = std::str::from_utf8(&rest[..end]).ok().and_then(|text| text.parse().ok());
+
+    check_format_version(version.unwrap_or(u32::MAX))?;
+    Ok(&rest[end..])
+}
 
 fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
-    let mut state = checkpoint;
-    if let Some(rest) = checkpoint.strip_prefix(FORMAT_VERSION_PREFIX.as_bytes()) {
-        let end = memchr::memchr(b'\n', rest).unwrap_or(rest.len());
-        let version = std::str::from_utf8(&rest[..end]).ok().and_then(|text| text.parse().ok());
-        check_format_version(version.unwrap_or(u32::MAX))?;
-        state = &rest[end..];
-    }
-    Ok(serde_json::from_slice(state)?)
+    Ok(serde_json::from_slice(strip_format_line(checkpoint)?)?)
 }
 
 #[cfg(test)]
@@ -621,32 +591,49 @@ mod tests {
     use super::*;
     use crate::metadata::FORMAT_VERSION;
 
-    #[test]
-    fn data_of_a_newer_release_is_rejected_with_advice() {
-        check_format_version(FORMAT_VERSION).expect("its own format version");
-        let error = check_format_version(FORMAT_VERSION + 1).expect_err("too new");
-        assert_eq!(error.kind(), io::ErrorKind::Unsupported, "the directory is not corrupt");
-        assert!(error.to_string().contains("start this broker with that release"), "{error}");
+    fn create(brokers: BTreeMap<u64, BrokerInfo>) -> MetadataCommand {
+        MetadataCommand::Create {
+            format_version: FORMAT_VERSION_MIN,
+            partitions: 2,
+            brokers,
+            streams: None,
+        }
     }
 
     #[test]
-    fn a_checkpoint_states_its_format_version_so_that_older_releases_reject_it() {
-        let state = |text: &str| read_checkpoint(text.as_bytes());
-        assert_eq!(state(r#"{"partitions":2}"#).expect("an older one").partitions, Some(2));
-        let newer = "level 1\n{\"level\":1,\"partitions\":2}";
-        assert_eq!(state(newer).expect("its own").partitions, Some(2));
-        assert!(serde_json::from_str::<serde_json::Value>(newer).is_err(), "older ones refuse it");
-        for newest in ["level 99\n{}", "level 99999999999\n", "level x"] {
-            let error = state(newest).expect_err(newest).to_string();
-            assert!(error.contains("start this broker with that release"), "{error}");
+    fn a_raised_format_version_never_decreases_and_this_release_refuses_its_checkpoint() {
+        let metadata = MetadataStateMachine::default();
+        let apply = |command| metadata.state.write().apply_command(command, 0, 1);
+        let reload = || read_checkpoint(&metadata.checkpoint().expect("encoded"));
+        assert_eq!(reload().expect("readable").partitions, None);
+
+        apply(create(BTreeMap::new()));
+        assert_eq!(reload().expect("readable").format_version, FORMAT_VERSION_MIN);
+
+        apply(MetadataCommand::RaiseFormatVersion { format_version: FORMAT_VERSION + 1 });
+        apply(MetadataCommand::RaiseFormatVersion { format_version: FORMAT_VERSION });
+        assert_eq!(metadata.format_version(), FORMAT_VERSION + 1);
+
+        let error = reload().expect_err("too new");
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported, "the directory is not corrupt");
+        assert!(error.to_string().contains("use that release or a later one"), "{error}");
+    }
+
+    #[test]
+    fn a_checkpoint_without_a_supported_version_is_refused() {
+        for older in ["{}", "level 10\n{}", "format 11\n{}"] {
+            assert_eq!(strip_format_line(older.as_bytes()), Err(FormatError::Older));
+        }
+        for newer in ["format 999\n{}", "format 99999999999\n", "format x"] {
+            assert!(matches!(strip_format_line(newer.as_bytes()), Err(FormatError::Newer(_))));
         }
     }
 
     #[test]
     fn a_deleted_consumer_registers_as_new() {
         let mut state = Metadata { partitions: Some(2), ..Metadata::default() };
-        state.apply_command(register("deleted", &[1], None), 0, 1);
-        state.apply_command(register("kept", &[1], None), 0, 2);
+        state.apply_command(register("deleted", &[1]), 0, 1);
+        state.apply_command(register("kept", &[1]), 0, 2);
         state.apply_command(
             MetadataCommand::DeleteConsumer { consumer: "deleted".to_owned() },
             0,
@@ -656,14 +643,13 @@ mod tests {
         assert!(
             !state.consumers.contains_key("deleted") && !state.last_seen_us.contains_key("deleted")
         );
-        state.apply_command(register("deleted", &[9], None), 0, 5);
+        state.apply_command(register("deleted", &[9]), 0, 5);
         assert_eq!(["deleted", "kept"].map(|id| state.consumers[id].to_string()), ["0:9", "0:1"]);
     }
 
-    fn register(consumer: &str, offsets: &[u64], replaces: Option<&str>) -> MetadataCommand {
+    fn register(consumer: &str, offsets: &[u64]) -> MetadataCommand {
         let positions = (0..).map(PartitionId).zip(offsets.iter().copied().map(Offset)).collect();
-        let (consumer, replaces) = (consumer.to_owned(), replaces.map(str::to_owned));
-        MetadataCommand::Register { consumer, positions, replaces }
+        MetadataCommand::Register { consumer: consumer.to_owned(), positions }
     }
 
     fn acknowledge(acknowledged: &[(&str, u32, u64)]) -> MetadataCommand {
@@ -675,8 +661,8 @@ mod tests {
     #[test]
     fn committed_offsets_never_decrease() {
         let mut state = Metadata { partitions: Some(2), ..Metadata::default() };
-        state.apply_command(register("c", &[5, 6], None), 0, 1);
-        state.apply_command(register("c", &[9, 9], None), 0, 2);
+        state.apply_command(register("c", &[5, 6]), 0, 1);
+        state.apply_command(register("c", &[9, 9]), 0, 2);
         assert_eq!(state.consumers["c"].to_string(), "0:5,1:6", "the first registration counts");
         for next in [8, 7] {
             state.apply_command(acknowledge(&[("c", 1, next), ("deleted", 0, 1)]), 0, 3);
@@ -686,17 +672,13 @@ mod tests {
 
     #[test]
     fn the_time_of_the_last_activity_is_known_for_each_consumer() {
-        // This state has the format of an older release, which did not store when each consumer was last active.
-        let state = serde_json::from_str(r#"{"partitions":1,"consumers":{"old":[1],"older":[1]}}"#);
-        let mut state: Metadata = state.expect("a state");
-        assert!(state.last_seen_us.is_empty());
-        state.apply_command(register("new", &[1], None), 0, 5);
+        let mut state = Metadata { partitions: Some(1), ..Metadata::default() };
+        state.apply_command(register("older", &[1]), 0, 5);
+        state.apply_command(register("old", &[1]), 0, 5);
+        state.apply_command(register("new", &[1]), 0, 5);
         state.apply_command(acknowledge(&[("old", 0, 2), ("deleted", 0, 2)]), 0, 6);
-        state.apply_command(register("new", &[1], None), 0, 7);
+        state.apply_command(register("new", &[1]), 0, 7);
         assert_eq!(["older", "old", "new"].map(|id| state.last_seen_us[id]), [5, 6, 7]);
-        state.apply_command(register("newest", &[1], Some("older")), 0, 8);
-        assert!(!state.last_seen_us.contains_key("older"));
-        assert!(state.consumers.len() == 3 && !state.consumers.contains_key("older"));
     }
 
     #[test]
@@ -711,7 +693,7 @@ mod tests {
             state
         };
         let brokers = [(1, info("a"))].into();
-        let create = MetadataCommand::Create { partitions: 2, brokers, streams: None };
+        let create = create(brokers);
         let expect = MetadataCommand::ExpectBroker { broker: 2, peer: "b:7090".to_owned() };
         let announce = |disk| MetadataCommand::Announce { broker: 2, info: info(disk) };
         let state =

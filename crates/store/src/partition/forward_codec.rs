@@ -5,7 +5,8 @@
 //!   0 handshake        nothing
 //!   1 batch            number of records (u32), number of records with a sequence number (u32),
 //!                      time of the first record (u64), time of the last record (u64),
-//!                      length of the body (u32), body (see `aklight_common::record`)
+//!                      length of the body (u32), body (see `aklight_common::record`),
+//!                      version of the table of streams (u64)
 //!
 //! response = kind (u8), and what belongs to the kind:
 //!   0 accepted         nothing
@@ -72,10 +73,7 @@ impl ForwardRequest {
                 out.put_u32_le(body.records);
                 out.put_u32_le(*sequenced);
                 put_record_batch_tail(&mut out, body);
-                // Releases without streams send no version, which stands for 0.
-                if *streams_version > 0 {
-                    out.put_u64_le(*streams_version);
-                }
+                out.put_u64_le(*streams_version);
             }
         }
         seal(out)
@@ -90,7 +88,7 @@ impl ForwardRequest {
                 let (records, sequenced) = (get_u32(&mut message)?, get_u32(&mut message)?);
                 let body = get_record_batch_tail(&mut message, records)?;
                 validate_batch(&body, sequenced)?;
-                let streams_version = get_u64(&mut message).unwrap_or_default();
+                let streams_version = get_u64(&mut message)?;
                 Ok(Self::Batch { body, sequenced, streams_version })
             }
             _ => Err(decode_error("this release does not know its kind")),

@@ -16,21 +16,14 @@ use serde::{Deserialize, Serialize};
 /// which the record is kept.
 pub const RETAIN_HEADER: &str = "aklight.retain";
 
-/// The topic to which releases without streams copied retained records before retention deleted them. The key of a copy
-/// is `offset/time/topic` of the record that it replaces.
-pub const RETAINED_COPIES_TOPIC: &str = "$retained";
-
 /// The memory that an entry takes, which counts against the quota in addition to its record.
 const ENTRY_BYTES: u64 = 256;
 
 /// The newest record of a topic that has the header `RETAIN_HEADER`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetainedEntry {
-    /// The offset of the record, or of its newest copy.
-    pub current: u64,
-    /// The offset at which the record was first stored.
-    pub first: u64,
+    /// The offset of the record.
+    pub offset: u64,
     /// The time of the record, in microseconds since the Unix epoch.
     pub time_us: u64,
     /// What the record counts against the quota, in bytes.
@@ -82,57 +75,32 @@ pub fn retained_bytes(record: &Record<'_>) -> u64 {
     if record.payload.is_empty() { 0 } else { u64::from(aklight_queue::size(record)) + ENTRY_BYTES }
 }
 
-fn parse_copy_key(key: &[u8]) -> Option<(u64, u64, &str)> {
-    let mut parts = std::str::from_utf8(key).ok()?.splitn(3, '/');
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()?))
-}
-
-/// If `record` is a copy of a retained record, returns it with the original's topic and time. Returns any other record
-/// unchanged.
-pub fn original<'a>(record: &Record<'a>) -> Record<'a> {
-    let copy_key = (record.topic == RETAINED_COPIES_TOPIC).then_some(record.key);
-    match copy_key.and_then(parse_copy_key) {
-        Some((_, time_us, topic)) => Record { time_us, topic, key: b"", ..*record },
-        None => *record,
-    }
-}
-
 impl RetainedRecords {
     /// Applies a committed record.
-    pub(super) fn apply(&self, offset: Offset, stored: &Record<'_>) {
-        let Some(header) = stored.attributes.header(RETAIN_HEADER) else { return };
+    pub(super) fn apply(&self, offset: Offset, record: &Record<'_>) {
+        let Some(header) = record.attributes.header(RETAIN_HEADER) else { return };
         let mut table = self.0.write();
         if offset.0 < table.next {
             return;
         }
         table.next = offset.0 + 1;
-        let mut first = offset.0;
-        if stored.topic == RETAINED_COPIES_TOPIC {
-            let Some((replaced, _, topic)) = parse_copy_key(stored.key) else { return };
-            let Some(entry) = table.entries.get(topic).filter(|it| it.current == replaced) else {
-                return;
-            };
-            first = entry.first;
-        }
-        let record = original(stored);
         let seconds = std::str::from_utf8(header).ok().and_then(|text| text.parse::<u64>().ok());
         let lifetime_us =
             seconds.map(|seconds| seconds.saturating_add(1).saturating_mul(1_000_000));
         let entry = RetainedEntry {
-            current: offset.0,
-            first,
+            offset: offset.0,
             time_us: record.time_us,
-            bytes: retained_bytes(&record),
+            bytes: retained_bytes(record),
             expires_us: lifetime_us.map(|us| record.time_us.saturating_add(us)),
             is_cleared: record.payload.is_empty(),
         };
         table.insert(record.topic, entry);
     }
 
-    /// Removes the entry of a topic, if its record was first stored at the offset `first`.
-    pub fn release(&self, topic: &str, first: u64) {
+    /// Removes the entry of a topic, if its record is at `offset`.
+    pub fn release(&self, topic: &str, offset: u64) {
         let mut table = self.0.write();
-        if table.entries.get(topic).is_some_and(|entry| entry.first == first) {
+        if table.entries.get(topic).is_some_and(|entry| entry.offset == offset) {
             table.bytes -= table.entries.remove(topic).map_or(0, |old| old.bytes);
         }
     }
@@ -160,7 +128,7 @@ impl RetainedRecords {
     pub fn before(&self, end: Offset) -> Vec<(String, RetainedEntry)> {
         let mut found = Vec::new();
         self.0.read().entries.for_each(&mut |topic, entry| {
-            found.extend((entry.current < end.0).then(|| (topic.to_owned(), *entry)));
+            found.extend((entry.offset < end.0).then(|| (topic.to_owned(), *entry)));
         });
         found
     }
@@ -195,39 +163,35 @@ mod tests {
 
     use super::*;
 
-    fn apply(table: &RetainedRecords, offset: u64, topic: &str, key: &str, payload: &str) {
+    fn apply(table: &RetainedRecords, offset: u64, topic: &str, payload: &str) {
         let mut attributes = RecordAttributesBuf::default();
         attributes.push(RETAIN_HEADER, b"");
-        let record = Record::new(topic, key.as_bytes(), payload.as_bytes());
+        let record = Record::new(topic, b"", payload.as_bytes());
         table.apply(Offset(offset), &Record { attributes: attributes.get(), ..record });
     }
 
     fn offsets(table: &RetainedRecords) -> Vec<u64> {
         let entries = table.before(Offset(u64::MAX)).into_iter().map(|(_, entry)| entry);
-        entries.filter(|entry| entry.is_live(0)).map(|entry| entry.current).collect()
+        entries.filter(|entry| entry.is_live(0)).map(|entry| entry.offset).collect()
     }
 
     #[test]
-    fn a_late_copy_replaces_no_newer_record_and_revives_no_cleared_one() {
+    fn a_record_replaces_the_retained_one_and_an_empty_one_clears_it() {
         let table = RetainedRecords::default();
-        apply(&table, 1, "a", "", "old");
-        apply(&table, 2, RETAINED_COPIES_TOPIC, "1/0/a", "old");
-        assert_eq!(offsets(&table), [2]);
-        apply(&table, 3, "a", "", "new");
-        apply(&table, 4, RETAINED_COPIES_TOPIC, "2/0/a", "old");
+        apply(&table, 1, "a", "old");
+        apply(&table, 3, "a", "new");
         assert_eq!(offsets(&table), [3]);
-        apply(&table, 5, "a", "", "");
-        apply(&table, 6, RETAINED_COPIES_TOPIC, "3/0/a", "new");
+        apply(&table, 5, "a", "");
         assert!(offsets(&table).is_empty());
     }
 
     #[test]
     fn a_restored_table_ignores_the_records_that_it_covers() {
         let (table, restored) = (RetainedRecords::default(), RetainedRecords::default());
-        apply(&table, 1, "a", "", "old");
-        apply(&table, 3, "a", "", "new");
+        apply(&table, 1, "a", "old");
+        apply(&table, 3, "a", "new");
         restored.restore(table.save());
-        apply(&restored, 1, "a", "", "old");
+        apply(&restored, 1, "a", "old");
         assert_eq!(offsets(&restored), [3]);
     }
 }

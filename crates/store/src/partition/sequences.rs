@@ -103,10 +103,6 @@ pub struct ProducerCheckpoint {
     runs: Vec<SequenceRun>,
 }
 
-/// The sequence numbers of each producer, paired with the offsets of their records. This is the checkpoint
-/// format of the first version.
-pub type SequenceCheckpointV1 = Vec<(String, Vec<(u64, u64)>)>;
-
 impl ProducerSequences {
     /// Calls `read` with the table of sequence numbers, which is locked meanwhile.
     pub fn read<T>(&self, read: impl FnOnce(&SequenceTable) -> T) -> T {
@@ -156,28 +152,6 @@ impl ProducerSequences {
             table
                 .producers
                 .insert(id, ProducerState { newest, evicted_upto, stored, runs: runs.into() });
-        }
-        *self.table.lock() = table;
-    }
-
-    /// Replaces all sequence numbers with those from a checkpoint in the old format (version 1).
-    pub fn restore_v1(&self, saved: &SequenceCheckpointV1) {
-        let mut records: Vec<_> = saved
-            .iter()
-            .flat_map(|(id, stored)| {
-                stored.iter().map(|(sequence, offset)| (Offset(*offset), id.as_str(), *sequence))
-            })
-            .collect();
-        records.sort_unstable();
-        let mut table = SequenceTable::default();
-        for (offset, producer, first) in records {
-            table.store(producer, SequenceRun { first, offset, len: 1 });
-        }
-        for producer in table.producers.values_mut() {
-            // Checkpoints of AKLight's first version omit all sequence numbers that are more than `SEQUENCE_WINDOW`
-            // below the highest one. So these numbers are marked as evicted.
-            let highest = producer.runs.back().map_or(0, SequenceRun::last);
-            producer.evicted_upto = highest.saturating_sub(SEQUENCE_WINDOW + 1);
         }
         *self.table.lock() = table;
     }
@@ -462,15 +436,6 @@ mod tests {
         sequences.restore(saved.clone());
         assert_eq!(sequences.save(END), saved);
         assert_eq!((lookup(&sequences, "p", 1), runs(&sequences)), (SequenceStatus::New, 1));
-    }
-
-    #[test]
-    fn a_version_1_checkpoint_rejects_the_sequences_that_it_evicted() {
-        let sequences = ProducerSequences::default();
-        sequences.restore_v1(&vec![("q".to_owned(), vec![(9_000, 70), (10_000, 71)])]);
-        assert_eq!(lookup(&sequences, "q", 9_000), SequenceStatus::Stored(Offset(70)));
-        assert_eq!(lookup(&sequences, "q", 1_807), SequenceStatus::Evicted(1_807));
-        assert_eq!(lookup(&sequences, "q", 1_808), SequenceStatus::New);
     }
 
     fn records() -> impl Strategy<Value = Vec<(u8, u64)>> {

@@ -12,9 +12,9 @@ use tokio::sync::{Notify, Semaphore};
 use crate::base::BaseDir;
 use crate::replication::SnapshotFile;
 
-/// The beginnings of the topics from which samples are derived. Rollups exist only in the logs of earlier releases.
-pub const SAMPLE_PREFIXES: [&str; 5] =
-    ["metrics/", "info/docker/", "alerts/", "rollup/30d/", aklight_common::series::OWN_PREFIX];
+/// The beginnings of the topics from which samples are derived.
+pub const SAMPLE_PREFIXES: [&str; 4] =
+    ["metrics/", "info/docker/", "alerts/", aklight_common::series::OWN_PREFIX];
 
 /// Writers of metrics wait while this many bytes of records are not in the series store. Appending them takes about a
 /// tenth of a second. The limit also bounds by how much a burst can exceed the limit of series.
@@ -118,7 +118,7 @@ impl PartitionSeries {
         }
     }
 
-    /// Restores the state of a checkpoint that ends at `end`. One of an earlier release has no manifest.
+    /// Restores the state of a checkpoint that ends at `end`. It has no manifest if no block was written yet.
     pub(super) fn restore(&self, manifest: Option<&Manifest>, end: Offset) {
         manifest.inspect(|manifest| self.tsdb.restore(manifest));
         self.samples_end.store(end.0, Ordering::Release);

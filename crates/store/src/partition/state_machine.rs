@@ -21,7 +21,7 @@ use super::admission::AdmissionControl;
 use super::queues::PartitionQueues;
 use super::remote_log::{RemoteLog, RemoteLogChange};
 use super::retained::{RetainedCheckpoint, RetainedRecords};
-use super::sequences::{ProducerCheckpoint, ProducerSequences, SequenceCheckpointV1};
+use super::sequences::{ProducerCheckpoint, ProducerSequences};
 use super::series::{
     PartitionSeries, SharedSeriesState, is_sample_topic, local_block_file, may_have_samples,
 };
@@ -113,12 +113,8 @@ pub struct PartitionStateMachine {
 #[derive(Default, Serialize, Deserialize)]
 struct PartitionCheckpoint {
     topics: TopicsCheckpoint,
-    /// The producers' sequence numbers, as AKLight's first version stored them. The field is now written as an empty
-    /// list, only so that the first version can still read the checkpoint.
-    producers: SequenceCheckpointV1,
-    /// The sequence numbers of stored records, by producer. Checkpoints that the first version of AKLight wrote do not
-    /// have this field.
-    sequences: Option<Vec<ProducerCheckpoint>>,
+    /// The sequence numbers of stored records, by producer.
+    sequences: Vec<ProducerCheckpoint>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retained: Option<RetainedCheckpoint>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -281,7 +277,7 @@ impl PartitionStateMachine {
                 admission.fence_version.fetch_max(version, Ordering::AcqRel);
             }
             PartitionCommand::ReleaseRetained(records) => {
-                records.iter().for_each(|(topic, first)| retained.release(topic, *first));
+                records.iter().for_each(|(topic, offset)| retained.release(topic, *offset));
             }
             PartitionCommand::Remote(change) => {
                 Arc::make_mut(&mut self.remote_log.write()).apply(index, change)
@@ -380,11 +376,10 @@ impl PartitionStateMachine {
         transactions: Option<TransactionsCheckpoint>,
         below: Offset,
     ) -> io::Result<Vec<u8>> {
-        let sequences = Some(self.applied_state.sequences.save(below));
+        let sequences = self.applied_state.sequences.save(below);
         let retained = self.applied_state.retained.save();
         let checkpoint = PartitionCheckpoint {
             topics,
-            producers: SequenceCheckpointV1::new(),
             sequences,
             retained,
             base: Some(base).filter(|base| base.bounds != BaseBounds::default()),
@@ -480,10 +475,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         self.applied_state.retained.restore(saved.retained);
         self.applied_state.transactions.restore(saved.transactions);
         self.series.restore(saved.series.as_ref(), next_offset);
-        match saved.sequences {
-            Some(sequences) => self.applied_state.sequences.restore(sequences),
-            None => self.applied_state.sequences.restore_v1(&saved.producers),
-        }
+        self.applied_state.sequences.restore(saved.sequences);
         self.observe_timestamp(self.topics.latest_us());
         self.publish_ends(next_offset);
         Ok(())
@@ -581,14 +573,5 @@ mod tests {
             follower.applied_state.sequences.save(Offset(9)),
             leader.applied_state.sequences.save(Offset(9))
         );
-    }
-
-    #[test]
-    fn a_checkpoint_of_the_first_version_is_read() {
-        let (state_machine, _) = new_state_machine();
-        let checkpoint = br#"{"topics":{"subtracted_upto":null,"topics":[["t",{"records":2,"last":1,"last_time_us":77}]]},"producers":[["p",[[1,0],[2,1]]]]}"#;
-        state_machine.restore(Offset(2), checkpoint).expect("it is read");
-        assert_eq!(lookup(&state_machine, 2), SequenceStatus::Stored(Offset(1)));
-        assert_eq!(state_machine.applied_state.latest_us(), 77);
     }
 }

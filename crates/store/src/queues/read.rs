@@ -3,7 +3,7 @@
 use aklight_common::Offset;
 use aklight_common::queue::QueueName;
 use aklight_common::record::Record;
-use aklight_queue::{IdRange, MessageSlice, QueueEvent, QueueTopic, RemovalReason, original};
+use aklight_queue::{IdRange, MessageSlice, QueueEvent, RemovalReason};
 
 use crate::error::StoreError;
 use crate::partition::Partition;
@@ -43,7 +43,7 @@ pub async fn read_available(
 ) -> Result<Vec<IdRange>, StoreError> {
     let mut cursor = MessageCursor { slices, consumed: 0 };
     let mut lost = Vec::new();
-    while let Some((_, id, from)) = cursor.first() {
+    while let Some((_, from)) = cursor.first() {
         if from >= partition.end().0 {
             // The queue learns of a message just before the high watermark makes its record readable, so wait for that.
             partition.wait_for_offset(Offset(from + 1)).await;
@@ -56,36 +56,23 @@ pub async fn read_available(
         {
             let (offset, record) = record?;
             let end = batches[0].header.end_offset().0;
-            let next = cursor
-                .first()
-                .filter(|(_, _, record_offset)| (offset.0..end).contains(record_offset));
-            let Some((slice, id, record_offset)) = next else { break };
-            if record_offset == offset.0 {
-                with_original(&record, |record| sink(slice, id, record));
+            let next = cursor.first().filter(|(_, id)| (offset.0..end).contains(id));
+            let Some((slice, id)) = next else { break };
+            if id == offset.0 {
+                sink(slice, id, &record);
                 cursor.advance();
             }
         }
-        if cursor.first().is_some_and(|(_, next, _)| next == id) {
+        if cursor.first().is_some_and(|(_, next)| next == from) {
             let table = partition.queues.table();
-            if table.get(queue.as_str()).and_then(|queue| queue.offset_of(id)) == Some(from) {
-                IdRange(id, 1).add_to(&mut lost);
+            if table.get(queue.as_str()).is_some_and(|queue| queue.contains(from)) {
+                IdRange(from, 1).add_to(&mut lost);
             }
             cursor.advance();
         }
         tokio::task::consume_budget().await;
     }
     Ok(lost)
-}
-
-fn with_original(record: &Record<'_>, sink: impl FnOnce(&Record<'_>)) {
-    let is_rewritten = !record.attributes.is_none()
-        && QueueTopic::parse(record.topic).is_some_and(|(_, topic)| topic == QueueTopic::Carried);
-    match is_rewritten.then(|| original(record)).flatten() {
-        Some((time_us, attributes)) => {
-            sink(&Record { time_us, attributes: attributes.get(), ..*record })
-        }
-        None => sink(record),
-    }
 }
 
 /// A cursor over the messages that remain to be read. Each `MessageSlice` is a range of messages with consecutive ids.
@@ -96,10 +83,10 @@ struct MessageCursor<'a> {
 }
 
 impl<'a> MessageCursor<'a> {
-    /// Returns the next message: its slice, its id and the offset of its record.
-    fn first(&self) -> Option<(&'a MessageSlice, u64, u64)> {
-        let (slice, consumed) = (self.slices.first()?, u64::from(self.consumed));
-        Some((slice, slice.receipt.id + consumed, slice.offset + consumed))
+    /// Returns the next message: its slice, and its id, which is the offset of its record.
+    fn first(&self) -> Option<(&'a MessageSlice, u64)> {
+        let slice = self.slices.first()?;
+        Some((slice, slice.receipt.id + u64::from(self.consumed)))
     }
 
     fn advance(&mut self) {

@@ -371,8 +371,7 @@ pub struct RetainedQuery(pub Vec<Pattern>);
 #[derive(Serialize, Deserialize)]
 pub struct RetainedPosition {
     pub topic: String,
-    pub first: u64,
-    pub current: u64,
+    pub offset: u64,
     pub time_us: u64,
     pub is_cleared: bool,
 }
@@ -387,8 +386,7 @@ impl PartitionQuery for RetainedQuery {
             entries
                 .map(|(topic, it)| RetainedPosition {
                     topic,
-                    first: it.first,
-                    current: it.current,
+                    offset: it.offset,
                     time_us: it.time_us,
                     is_cleared: it.is_cleared,
                 })

@@ -15,17 +15,14 @@ pub struct GroupError {
 
 /// The error of [`unsupported_format_error`] is identified by this text. Its `io::ErrorKind` cannot be used for that,
 /// because openraft passes on only the text of an error.
-const UNSUPPORTED_FORMAT: &str = "a newer release has written the cluster's metadata";
+const UNSUPPORTED_FORMAT: &str = "the format of the cluster's metadata is not supported";
 
-/// Returns the error for metadata that this release cannot read. `what` says which part cannot be read.
-pub fn unsupported_format_error(what: &str) -> io::Error {
-    let text = format!(
-        "{UNSUPPORTED_FORMAT} ({what}): start this broker with that release or a later one"
-    );
-    io::Error::new(io::ErrorKind::Unsupported, text)
+/// Returns the error for metadata that this release cannot read. `reason` also says what to do.
+pub fn unsupported_format_error(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, format!("{UNSUPPORTED_FORMAT}: {reason}"))
 }
 
-/// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release wrote the
+/// Returns advice for the user about a Raft group that does not start. There is no advice if another release wrote the
 /// data directory, because the directory is then not corrupt, and `cause` already says what to do.
 fn advice(cause: &io::Error) -> &'static str {
     if cause.to_string().contains(UNSUPPORTED_FORMAT) {
@@ -42,9 +39,9 @@ mod tests {
     fn a_data_directory_of_a_newer_release_gets_no_replace_advice() {
         let text = |cause| GroupError { id: GroupId::Metadata, what: "fails", cause }.to_string();
         let through_openraft =
-            io::Error::other(format!("when applying: {}", unsupported_format_error("level 9")));
-        for cause in [unsupported_format_error("level 9"), through_openraft] {
-            assert!(text(cause).ends_with("start this broker with that release or a later one"));
+            io::Error::other(format!("when applying: {}", unsupported_format_error("upgrade")));
+        for cause in [unsupported_format_error("upgrade"), through_openraft] {
+            assert!(text(cause).ends_with("upgrade"));
         }
         assert!(text(io::Error::other("a wrong checksum")).contains("aklight cluster replace"));
     }

@@ -152,8 +152,7 @@ impl ApplyProgress {
 struct CheckpointHeader {
     applied: Option<(u64, u64)>,
     membership: Vec<u8>,
-    /// The memberships that came before the current one, oldest first. Checkpoints of version 1 do not have this field.
-    #[serde(default)]
+    /// The memberships that came before the current one, oldest first.
     earlier: Vec<Vec<u8>>,
     next_offset: u64,
 }

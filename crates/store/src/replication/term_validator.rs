@@ -5,7 +5,7 @@
 //! that was down misses some elections. Therefore the term of a message may be at most [`TERM_JUMP_MAX`] ahead of this
 //! replica's term.
 //!
-//! Older releases accepted every term. If a replica has accepted too high a term, the term of its stored vote is far
+//! A new replica accepts every term. If it has accepted too high a term, the term of its stored vote is far
 //! higher than the term of its last log entry. When the broker starts, the replica lowers the vote's term
 //! ([`TermValidator::sanitize_stored`]) to the last entry's term plus [`TERM_MARGIN`]. The last entry's term alone
 //! would be too low, because the replica may have voted in later elections that wrote no entry to its log.
@@ -28,7 +28,7 @@ const TERM_MARGIN: u64 = 1 << 20;
 /// The error for a message with a Raft term that is impossibly high.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "term {received} is refused: this broker's replica is in term {current}, and no broker can miss {TERM_JUMP_MAX} elections. Restart the broker that sent this term with this release; if it sends the term again, replace that broker (aklight cluster replace)"
+    "term {received} is refused: this broker's replica is in term {current}, and no broker can miss {TERM_JUMP_MAX} elections. Restart the broker that sent this term; if it sends the term again, replace that broker (aklight cluster replace)"
 )]
 pub(super) struct ImpossibleTermError {
     received: u64,

@@ -185,13 +185,13 @@ pub(super) struct SnapshotHeader {
     pub(super) meta: SnapshotMeta,
     /// The size of the snapshot in bytes.
     pub(super) bytes: usize,
-    crc: Option<u32>,
+    crc: u32,
 }
 
 impl SnapshotHeader {
     /// Whether `snapshot` has the length and the checksum that this message announces.
     pub(super) fn matches(&self, snapshot: &[u8]) -> bool {
-        self.bytes == snapshot.len() && self.crc.is_none_or(|crc| crc == crc32c::crc32c(snapshot))
+        self.bytes == snapshot.len() && self.crc == crc32c::crc32c(snapshot)
     }
 }
 
@@ -212,7 +212,7 @@ pub(super) fn encode_snapshot_header(
     Ok(out.freeze())
 }
 
-/// Reads what [`encode_snapshot_header`] wrote. The checksum is optional, because the oldest releases send none.
+/// Reads what [`encode_snapshot_header`] wrote.
 pub(super) fn decode_snapshot_header(mut body: Bytes) -> io::Result<SnapshotHeader> {
     let vote = get_vote(&mut body)?;
     let last_log_id = get_log_id(&mut body)?;
@@ -222,7 +222,7 @@ pub(super) fn decode_snapshot_header(mut body: Bytes) -> io::Result<SnapshotHead
     let bytes = get_u32(&mut body)? as usize;
     let membership = get_bytes(&mut body)?;
     let last_membership = codec::decode_stored_membership(&membership)?;
-    let crc = if body.is_empty() { None } else { Some(get_u32(&mut body)?) };
+    let crc = get_u32(&mut body)?;
     Ok(SnapshotHeader { vote, meta: SnapshotMeta { last_log_id, last_membership }, bytes, crc })
 }
 
@@ -367,8 +367,7 @@ mod tests {
         assert_eq!((read.vote, &read.meta, read.bytes), (vote(5), &meta, 5));
         let whole: Vec<_> = [&b"state"[..], b"statf", b"stat"].map(|s| read.matches(s)).into();
         assert_eq!(whole, [true, false, false]);
-        let first = decode_snapshot_header(header.slice(..header.len() - 4)).expect("decodes");
-        assert!(first.matches(b"statf"), "the first release sent no checksum");
+        assert!(decode_snapshot_header(header.slice(..header.len() - 4)).is_err(), "no checksum");
         let invalid_header = encode_snapshot_header(&vote(3), &meta, b"state").expect("encodes");
         assert!(
             decode_snapshot_header(invalid_header).is_err(),

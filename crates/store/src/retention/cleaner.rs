@@ -112,8 +112,6 @@ pub(super) async fn clean(
     if purge.is_some() {
         partition.transactions().begin_purge();
     }
-    // A broker of an older release would ignore the base of a snapshot.
-    let supports_base = partitions.streams().version() > 0;
     if let Err(error) = release_superseded(partitions, partition, end).await {
         tracing::debug!(%error, "superseded retained records are kept for now");
     }
@@ -126,14 +124,6 @@ pub(super) async fn clean(
         let (partitions, partition, plan) = (partitions.clone(), partition.clone(), plan.clone());
         Arc::new(spawn_blocking_io(move || Cleaner::new(&partitions, partition, plan, end)).await?)
     };
-    if !supports_base && cleaner.required.next(Offset(0)).is_some_and(|offset| offset < end) {
-        return Err(io::Error::other(
-            "they include retained records, unfinished messages or state, which can be kept only when all brokers run this release: upgrade or remove the others",
-        ));
-    }
-    if !supports_base && plan.start < end {
-        return Ok(());
-    }
 
     // Compaction and the purge both remove records, whose samples must be in blocks by then.
     crate::series::flush_before(partition, end).await?;

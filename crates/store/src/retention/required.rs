@@ -30,8 +30,8 @@ pub(super) fn required_records(
     let now_us = partition.now_us();
     let mut offsets = state_records(partitions, partition, below)?;
     for (_, entry) in partition.retained().before(below) {
-        if entry.is_live(now_us) && entry.current >= partition.deleted_before().0 {
-            offsets.push(entry.current);
+        if entry.is_live(now_us) && entry.offset >= partition.deleted_before().0 {
+            offsets.push(entry.offset);
         }
     }
     let mut ranges: Vec<_> = offsets.into_iter().map(|offset| offset..offset + 1).collect();
@@ -103,8 +103,10 @@ pub async fn release_older(
     }
     for (proxy, entries) in found {
         let superseded = entries.into_iter().filter(|it| newest[&it.topic].1 != proxy.id);
-        for records in
-            superseded.map(|it| (it.topic, it.first)).collect::<Vec<_>>().chunks(RELEASED_MAX)
+        for records in superseded
+            .map(|entry| (entry.topic, entry.offset))
+            .collect::<Vec<_>>()
+            .chunks(RELEASED_MAX)
         {
             proxy.query(&ReleaseRetainedQuery(records.to_vec())).await?;
         }
@@ -134,18 +136,15 @@ pub(super) async fn release_superseded(
     {
         let related = partitions.select(stream.related_partitions());
         for entries in entries.chunks(RELEASED_MAX) {
-            // A broker of an older release does not know the command that releases entries.
-            let related = if streams.version() > 0 { related.clone() } else { Vec::new() };
             let newest = release_older(
-                related,
+                related.clone(),
                 entries.iter().filter_map(|(topic, _)| Pattern::new(topic).ok()).collect(),
             )
             .await?;
             for (topic, entry) in entries {
-                let is_live =
-                    entry.is_live(now_us) && entry.current >= partition.deleted_before().0;
+                let is_live = entry.is_live(now_us) && entry.offset >= partition.deleted_before().0;
                 if !is_live && newest.get(topic).is_none_or(|(_, id)| *id == partition.id) {
-                    partition.retained().release(topic, entry.first);
+                    partition.retained().release(topic, entry.offset);
                 }
             }
             tokio::task::consume_budget().await;

@@ -26,7 +26,7 @@ use super::cleaner::{self, CleanupPlan, end_of, last_stable_entry};
 use super::required::required_records;
 use crate::base::{BaseFile, BaseFileWriter, ObjectMeta, RemoteDir, RemoteStorage};
 use crate::events::EventLog;
-use crate::metadata::{FORMAT_PLACEMENT, MetadataStore};
+use crate::metadata::MetadataStore;
 use crate::partition::remote_log::{RemoteLogChange, RemoteSegment};
 use crate::partition::{Partition, Partitions};
 use crate::read::reader;
@@ -89,7 +89,7 @@ impl TieringTask {
                 result = self.delete_directories().await.map(|()| false);
                 next_probe = Instant::now() + PROBE_INTERVAL;
             }
-            if result.is_ok() && self.metadata.state().format_version() >= FORMAT_PLACEMENT {
+            if result.is_ok() {
                 result = self.run_round(&mut states, &stop).await;
             }
             let was_failing = self.stats.object_store_failing.set(result.is_err().into()) == 1;

@@ -1,7 +1,6 @@
 //! Derives the samples of a record. All replicas apply the same rules, so none of them depends on a setting.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 
@@ -43,8 +42,6 @@ const INITIAL_ZERO_MS: i64 = 15_000;
 
 /// The maximum number of different deltas of a series that can be distinguished if they end in the same millisecond.
 const DELTAS_AT_ONCE: i64 = 64;
-
-const HOUR_MS: i64 = 3_600_000;
 
 /// Receives the samples of a record. A series is given by its encoded labels.
 pub trait SampleSink {
@@ -145,13 +142,6 @@ impl AlertSample {
     }
 }
 
-/// The payload of `rollup/30d/…`. Each list has a number or null for each hour from `ts` on.
-#[derive(Deserialize)]
-struct MonthlyRollup {
-    ts: i64,
-    hours: BTreeMap<String, Vec<Option<f64>>>,
-}
-
 /// The top-level fields of a payload, in their order.
 struct PayloadFields<'a>(Vec<(Cow<'a, str>, &'a str)>);
 
@@ -225,8 +215,6 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             self.container_record(topic, payload);
         } else if topic.starts_with("alerts/") {
             self.alert_record(topic, payload);
-        } else if let Some(topic) = topic.strip_prefix("rollup/30d/") {
-            self.rollup_record(topic, payload);
         }
     }
 
@@ -309,28 +297,6 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         self.put_json(topic, ALERT_FIELD, ms.unwrap_or(self.arrival_ms), &alert);
     }
 
-    /// Imports the hours that are not stored yet. Each record has all hours of 30 days.
-    fn rollup_record(&mut self, topic: &str, payload: &[u8]) {
-        let Ok(MonthlyRollup { ts, hours }) = serde_json::from_slice(payload) else { return };
-        for field in
-            aklight_common::metrics::charted_fields().filter(|field| hours.contains_key(*field))
-        {
-            let prefix = if field == VALUE { String::new() } else { format!("{field}_") };
-            let names =
-                [field.to_owned(), prefix.clone() + "min", prefix + "max", "count".to_owned()];
-            for (name, kind) in names.iter().zip(kind::ROLLUPS) {
-                put_field_key(&mut self.key, topic, field, kind);
-                let first_ms = self.unused_ms(ts.max(self.arrival_ms + TIME_WINDOW_MS.start()));
-                for (hour, value) in (0..).zip(hours.get(name).into_iter().flatten()) {
-                    let ms = ts.saturating_add(hour * HOUR_MS);
-                    value
-                        .filter(|_| (first_ms..self.arrival_ms).contains(&ms))
-                        .inspect(|it| self.sink.number(&self.key, ms, *it));
-                }
-            }
-        }
-    }
-
     fn series_record(&mut self, topic: &str, payload: &[u8]) {
         let Some(record) = SeriesRecord::parse(topic, payload) else {
             self.skipped += 1;
@@ -339,7 +305,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let stated_ms = record.header.ts.filter(|ms| self.is_in_window(*ms));
         let (topic, ms) = (&*record.source_topic, stated_ms.unwrap_or(self.arrival_ms));
         if !record.header.metadata.is_empty() {
-            self.metadata(topic, ms, &record);
+            self.put_json(topic, METADATA_FIELD, ms, &record.header.metadata);
         }
         let mut labels = Vec::new();
         for (field, value) in record.samples() {
@@ -348,25 +314,6 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
                 (Some(value), None) => self.put_value(&labels, topic, ms, value),
                 (Some(value), Some(period)) => self.add_delta(&labels, topic, ms, value, period),
             }
-        }
-    }
-
-    fn metadata(&mut self, topic: &str, ms: i64, record: &SeriesRecord) {
-        // An earlier release wrote the type into every record, so the same entry would be stored with every sample.
-        if let Some((name, _)) =
-            record.header.metadata.first_key_value().filter(|_| record.is_single_sample)
-        {
-            put_field_key(&mut self.key, topic, &format!("{METADATA_FIELD}/{name}"), kind::JSON);
-            let hour_ms = ms - ms.rem_euclid(HOUR_MS);
-            if self.sink.last(&self.key, hour_ms).times.is_empty() {
-                self.sink.object(
-                    &self.key,
-                    hour_ms,
-                    &serde_json::to_vec(&record.header.metadata).unwrap_or_default(),
-                );
-            }
-        } else {
-            self.put_json(topic, METADATA_FIELD, ms, &record.header.metadata);
         }
     }
 

@@ -117,7 +117,7 @@ fn append(
     Ok(true)
 }
 
-/// Continues after records that no replica has, or that an earlier release has purged.
+/// Continues after records that no replica has.
 fn skip_gap(partition: &Partition, resume: Offset) {
     let mut appender = partition.series().tsdb.appender();
     let (id, next) = (partition.id, appender.next_offset());

@@ -57,8 +57,6 @@ pub mod kind {
     pub const JSON: &str = "json";
     /// For each delta that was added to the series with the other labels, a number that identifies it.
     pub const DELTA_ID: &str = "delta";
-    /// The hourly mean, minimum, maximum and count that an earlier release has computed.
-    pub const ROLLUPS: [&str; 4] = ["rollup_mean", "rollup_min", "rollup_max", "rollup_count"];
 }
 
 /// The fields that hold a whole record's relevant parts as JSON.

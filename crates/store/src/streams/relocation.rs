@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{Assignment, PlacementBroker, PlacementPlanner, StreamChange, StreamTable};
 
 impl StreamTable {
-    /// Returns the table for a cluster of these brokers. Unless `is_placed`, every broker has a replica of every partition.
-    pub fn relocated(&self, brokers: &[u64], is_placed: bool) -> Self {
+    /// Returns the table for a cluster of these brokers.
+    pub fn relocated(&self, brokers: &[u64]) -> Self {
         let mut stored = self.stored.clone();
         stored.assignments.clear();
         for stream in stored.streams.iter_mut().map(Arc::make_mut) {
@@ -19,7 +19,7 @@ impl StreamTable {
             brokers.iter().map(|id| (*id, PlacementBroker::default())).collect(),
         );
         let mut planner = PlacementPlanner::new(&unplaced, &brokers);
-        for stream in unplaced.iter().filter(|it| is_placed && !it.is_on_all_brokers()) {
+        for stream in unplaced.iter().filter(|stream| !stream.is_on_all_brokers()) {
             for id in stream.partitions() {
                 let assignment =
                     Assignment::new(planner.place(stream), stored.version, stored.version);

@@ -8,32 +8,25 @@ use aklight_common::partitioner::djb2;
 use aklight_common::record::{ProducerSequence, Record};
 
 use crate::error::StoreError;
-use crate::metadata::FORMAT_STREAMS;
 use crate::partition::Partitions;
 use crate::partition::sequences::SequenceStatus;
 use crate::store::Store;
-use crate::streams::{STATE_STREAM, Stream, StreamTable};
+use crate::streams::{Stream, StreamTable};
 
 /// Routes the records that arrive together by one version of the table of streams.
 pub(super) struct RecordRouter {
     pub(super) streams: Arc<StreamTable>,
-    pub(super) format_version: u32,
     /// For each stream other than `default`, the counter that distributes records without a key.
     round_robin: HashMap<u64, u64>,
 }
 
 impl RecordRouter {
     pub(super) fn new(store: &Store) -> Self {
-        let (streams, format_version) =
-            (store.partitions.streams(), store.metadata.state().format_version());
-        Self { streams, format_version, round_robin: HashMap::new() }
+        Self { streams: store.partitions.streams(), round_robin: HashMap::new() }
     }
 
     pub(super) fn refresh(&mut self, store: &Store) {
         self.streams = store.partitions.streams();
-        if self.format_version < FORMAT_STREAMS {
-            self.format_version = store.metadata.state().format_version();
-        }
     }
 
     /// Returns the partition that the record's key selects in the stream of its topic.
@@ -86,9 +79,7 @@ impl RecordRouter {
                 *counter
             }
         };
-        let sequence =
-            record.sequence.filter(|_| !has_lease_moved(partitions, stream, record.topic));
-        Ok(original_partition(partitions, stream, sequence)?
+        Ok(original_partition(partitions, stream, record.sequence)?
             .unwrap_or_else(|| stream.partition_for(hash)))
     }
 
@@ -98,18 +89,7 @@ impl RecordRouter {
         partitions: &Partitions,
         record: &Record<'_>,
     ) -> Result<PartitionId, StoreError> {
-        // Older releases look for the retained record of a topic only in the partition of its hash.
-        let hashed = || partitions.partitioner.route_topic(record.topic);
-        if self.format_version < FORMAT_STREAMS {
-            return Ok(hashed());
-        }
         let stream = self.streams.for_topic(record.topic);
-        if let Some(ProducerSequence { producer, sequence }) = record.sequence
-            && let SequenceStatus::Stored(_) =
-                partitions.default[hashed().0 as usize].sequence_status(producer, sequence)
-        {
-            return Ok(hashed());
-        }
         Ok(original_partition(partitions, stream, record.sequence)?
             .unwrap_or_else(|| stream.partition_for(topic_hash(stream, record.topic))))
     }
@@ -163,15 +143,6 @@ fn topic_hash(stream: &Stream, topic: &str) -> u64 {
     let Some(last) = usize::from(stream.mqtt_partition_levels).checked_sub(1) else { return 0 };
     let end = topic.match_indices('/').nth(last).map_or(topic.len(), |(end, _)| end);
     djb2(&topic.as_bytes()[..end]).into()
-}
-
-/// Whether `topic` is the lease of a consumer, and has a record in the stream `state`. A consumer derives the sequence
-/// number of a renewal from the offset of the previous one, so it then reuses the numbers that it had in `default`. If
-/// they counted as repeats, a consumer of the previous release could never renew its lease.
-fn has_lease_moved(partitions: &Partitions, stream: &Stream, topic: &str) -> bool {
-    topic.starts_with("consumers/")
-        && stream.name == STATE_STREAM
-        && partitions.local(stream.partition_for(0)).is_some_and(|it| it.topics.contains(topic))
 }
 
 /// If a record repeats one that was stored before its topic moved to new partitions, returns the partition that has the

@@ -127,7 +127,7 @@ fn built_in_keys_can_be_renewed_but_not_removed_or_restricted() {
     assert_eq!(server.stdout(&["keys"]).matches("built-in").count(), 2);
     assert_eq!(server.json(&["keys"])[0]["built_in"], json!(true));
 
-    // Older releases left the revoked key in the file.
+    // The files are created again with the original keys, which are revoked, so the broker must replace them.
     server.serve.signal(Signal::SIGTERM);
     server.serve.wait();
     fs::remove_dir_all(server.file("keys")).expect("removed");

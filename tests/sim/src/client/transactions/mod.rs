@@ -35,12 +35,11 @@ const PARTITIONS: u32 = 2;
 /// The committed records of each topic and partition number, with their offsets.
 type TopicContents = BTreeMap<(&'static str, i32), Vec<(Offset, WorkloadRecord)>>;
 
-/// Raises the format version, which needs every broker, and creates the topics.
+/// Creates the topics.
 ///
 /// # Errors
 /// When the cluster is not ready yet. The call can be repeated.
 pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
-    store.transaction(GROUP, &|| true).await?;
     for topic in [INPUT, OUTPUT, CHANGELOG] {
         let mut settings = StreamSettings::default();
         if topic == CHANGELOG {
