@@ -32,7 +32,7 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("aklight-app", "encryption", &["encryption::"]),
     optional("aklight-client", "admin", &["AdminClient"]),
     optional("aklight-common", "openapi", &["#[derive(utoipa"]),
-    optional("aklight-common", "tls", &["VERIFIER"]),
+    optional("aklight-common", "tls", &["CertificateVerifier"]),
     optional("aklight-protocol", "openapi", &["#[derive(utoipa"]),
     optional(
         "futures-util",

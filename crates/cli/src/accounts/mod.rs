@@ -49,11 +49,11 @@ struct PermissionArgs {
     role: Vec<String>,
     /// A permission; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or
     /// producer or consumer and the ids that may be used ('producer web-*')
-    #[arg(long, alias = "right", value_parser = parse_permission)]
+    #[arg(long, value_parser = parse_permission)]
     permission: Vec<String>,
     /// Allow a producer with this --id to report its host, its containers, its local exporters and its StatsD
     /// metrics, and nothing about other hosts; may be repeated
-    #[arg(long, alias = "machine", value_name = "ID",
+    #[arg(long, value_name = "ID",
           value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
     host: Vec<String>,
     /// The maximum number of HTTP requests and protocol lines per second and broker; 0 for no limit
@@ -116,8 +116,7 @@ impl PermissionArgs {
         let mut fields = json!({ "limits": limits });
         let permissions = [&self.role[..], &self.permission, &self.host].concat();
         if !permissions.is_empty() {
-            // Brokers of the previous release reject the new name, `permissions`.
-            fields["rights"] = permissions.into();
+            fields["permissions"] = permissions.into();
         }
         fields
     }
@@ -198,8 +197,7 @@ async fn remove(
 }
 
 fn format_permissions(account: &Value) -> String {
-    let permissions = account.get("permissions").unwrap_or(&account["rights"]);
-    join_or_dash(elements(permissions).iter().map(printable_str))
+    join_or_dash(elements(&account["permissions"]).iter().map(printable_str))
 }
 
 fn join_or_dash(parts: impl Iterator<Item = String>) -> String {

@@ -92,7 +92,7 @@ struct CreateArgs {
     #[command(flatten)]
     name: NameArgs,
     /// The visibility timeout: how long a received message is hidden from other workers; 30s by default
-    #[arg(long, alias = "hold", value_name = "DURATION", value_parser = parse_duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     visibility_timeout: Option<u64>,
     /// How long each message waits before it is delivered
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
@@ -104,7 +104,7 @@ struct CreateArgs {
     #[arg(long, value_name = "N")]
     attempts: Option<u32>,
     /// The queue for dead letters; by default the name with .dead
-    #[arg(long, alias = "dead", value_name = "QUEUE")]
+    #[arg(long, value_name = "QUEUE")]
     dead_letter_queue: Option<QueueName>,
 }
 
@@ -184,11 +184,11 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let CreateArgs { name, visibility_timeout, delay, ttl, attempts, dead_letter_queue } = args;
     let fields = [
         ("name", Some(json!(name.queue))),
-        ("hold_ms", visibility_timeout.map(Value::from)),
+        ("visibility_timeout_ms", visibility_timeout.map(Value::from)),
         ("delay_ms", delay.map(Value::from)),
         ("ttl_ms", ttl.map(Value::from)),
-        ("attempts", attempts.map(|n| json!((n > 0).then_some(n)))),
-        ("dead", dead_letter_queue.as_ref().map(|queue| json!(queue))),
+        ("max_attempts", attempts.map(|n| json!((n > 0).then_some(n)))),
+        ("dead_letter_queue", dead_letter_queue.as_ref().map(|queue| json!(queue))),
     ];
     let fields: Map<_, _> =
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();

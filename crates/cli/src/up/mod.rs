@@ -65,7 +65,7 @@ pub struct UpArgs {
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     allow_faults: bool,
     /// Require authentication, for hosts that several users share; the secret is DIR/cluster.secret
-    #[arg(long, alias = "closed", env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
+    #[arg(long, env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
     require_auth: bool,
     /// The directory for the logs, the offsets and samples that are not sent yet [default: up in /var/lib/aklight for
     /// root, in ~/.local/state/aklight for others]
@@ -100,6 +100,7 @@ pub struct UpArgs {
 
 /// Runs all processes until the program is ended.
 pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
+    crate::backup::dirs::check_formats(&args.dir)?;
     let mut layout = ClusterLayout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
     // Kafka and MQTT get their standard ports only if `--port` has its default value. So a second cluster on this

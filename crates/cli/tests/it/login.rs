@@ -129,7 +129,8 @@ impl SecuredBroker {
     }
 
     fn add_key(&self, id: &str, permissions: &[&str]) {
-        let key = self.change_key(Method::POST, "", &json!({ "id": id, "rights": permissions }));
+        let key =
+            self.change_key(Method::POST, "", &json!({ "id": id, "permissions": permissions }));
         self.write(&format!("{id}.key"), &key);
     }
 
@@ -211,7 +212,7 @@ fn services_continue_with_a_renewed_key() {
 #[test]
 fn services_wait_for_a_missing_permission() {
     let fixture = SecuredBroker::start_broker();
-    let writes = ["write +/docker/web1/#", "write rollup/+/metrics/docker/web1/#"];
+    let writes = ["write +/docker/web1/#"];
     let others = ["write alerts/#", "write consumers/#", "consumer consumer1"];
     fixture.add_key("web1", &writes);
     fixture.add_key("watch", &[&others[..], &["read consumers/#", "read metrics/#"]].concat());
@@ -227,7 +228,11 @@ fn services_wait_for_a_missing_permission() {
         ("watch", [&others[..], &["viewer"]].concat()),
     ] {
         fixture.wait_until_logged(id, "cannot log in: the broker responds with forbidden");
-        fixture.change_key(Method::PATCH, &format!("/{id}"), &json!({ "rights": permissions }));
+        fixture.change_key(
+            Method::PATCH,
+            &format!("/{id}"),
+            &json!({ "permissions": permissions }),
+        );
     }
     fixture.wait_until_stored("alerts/any/#");
     let log = fixture.log("web1");
@@ -372,9 +377,9 @@ fn every_command_explains_how_to_give_a_key() {
         "alerts test",
         "doctor",
         "debug events",
-        "fault 1 alive",
+        "debug fault 1 alive",
         "forget web1",
-        "verify",
+        "debug verify",
         "rules test rules.toml",
     ] {
         let words: Vec<_> = command.split(' ').collect();

@@ -96,7 +96,7 @@ async fn reported(
             .and_then(|it| AppliedSettings::deserialize(&it.payload).ok());
         let listed =
             report.and_then(|mut it| it.settings.remove(kind.as_str())).unwrap_or_default();
-        let added = status.payload["added"]
+        let added = status.payload["runtime_rules"]
             .as_array()
             .filter(|_| kind == SettingKind::Rules)
             .into_iter()
@@ -198,7 +198,7 @@ async fn remove_added_rule(
 /// off. Rules and charts need the permissions `read #` and `write actions/alerts`, and the other kinds `admin #`.
 #[utoipa::path(put, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery), request_body = SettingFields,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The revision differs, a limit is reached, or a broker runs an older release")))]
+        (status = 409, description = "The revision differs, or a limit is reached")))]
 pub(crate) async fn put(
     (State(state), AuthenticatedStore(store)): (State<SharedState>, AuthenticatedStore),
     Path(SettingPath { kind, name }): Path<SettingPath>,

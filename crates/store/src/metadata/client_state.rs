@@ -39,7 +39,6 @@ pub struct ClientState {
     pub keep_ms: u64,
     /// The connection that uses the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "holder")]
     pub owner: Option<StateOwner>,
     /// The client's will (as in MQTT).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -190,7 +189,7 @@ impl ClientStateTable {
     }
 
     /// Whether a change leaves `RESERVE_BYTES` of its account's quota free. This is checked before the change is
-    /// written, and not in `apply`, because `apply` must give the same result as on brokers of the previous release.
+    /// written.
     pub fn leaves_account_reserve(&self, change: &ClientStateChange) -> bool {
         change.state.as_ref().is_none_or(|new| {
             let (added_bytes, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);
