@@ -17,7 +17,7 @@ const ACKS: usize = 50;
 
 #[test]
 fn when_a_leader_is_killed_the_others_continue_and_nothing_acknowledged_is_lost() {
-    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
+    let mut cluster = Cluster::start(3, &["--election-timeout=250ms"]);
     let load = LoadGenerator::start(&cluster.clients());
     load.wait_for_more(ACKS);
     for group in ["partition 0", "metadata", "partition 1"] {

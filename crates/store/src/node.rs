@@ -15,7 +15,7 @@ mod streams;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use aklight_auth::Authenticator;
@@ -73,7 +73,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const GROUPS_AT_ONCE: usize = 8;
 
 /// The interval between checks whether the cluster has been created.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The interval at which a starting broker checks with the other brokers whether it was removed from the cluster. It
 /// does so while it waits for the cluster.
@@ -81,7 +81,7 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of checks (one every `POLL_INTERVAL`) between two warnings that this broker is still waiting for its
 /// cluster.
-const POLLS_PER_WARNING: u32 = 50;
+const POLLS_PER_WARNING: u32 = 200;
 
 /// At most this many queue workers may long-poll a leader on another broker. Each keeps a request open, and a
 /// connection between brokers carries only 1,024 requests at a time. Further workers wait at this broker.
@@ -223,6 +223,16 @@ struct NodeContext {
     stop_actors: CancellationToken,
 }
 
+/// The result of [`NodeContext::start_groups`].
+struct StartedGroups {
+    metadata: Arc<MetadataStore>,
+    partitions: Arc<Partitions>,
+    /// What this broker announces about itself.
+    own_info: BrokerInfo,
+    /// Whether this is the first start of one of the cluster's initial members.
+    is_new_cluster: bool,
+}
+
 impl Node {
     /// Starts a node, and returns when it can serve clients. If the other brokers of a new cluster are missing,
     /// the node waits for them and reports that it is waiting.
@@ -267,7 +277,8 @@ impl Node {
             actors: TaskTracker::new(),
             stop_actors: CancellationToken::new(),
         });
-        let (metadata, partitions, own_info) = context.start_groups(&addresses).await?;
+        let StartedGroups { metadata, partitions, own_info, is_new_cluster } =
+            context.start_groups(&addresses).await?;
         let store =
             context.build_store(metadata.clone(), partitions, addresses.client, stats.clone());
         context.start_serving_peers(&store);
@@ -281,12 +292,18 @@ impl Node {
         control::spawn_queue_tasks(&store);
         let file_tasks = context.spawn_log_maintenance(&store, stats);
         store.spawn_until_stopped(control::write_fences(store.clone()));
-        // A single broker needs no other one to create the built-in streams, so its first client already finds them.
-        if store.peers.others().is_empty()
-            && let Err(error) = control::enable_streams_now(&store).await
-        {
-            tracing::warn!(%error, "the built-in streams cannot be created yet");
+
+        if store.peers.others().is_empty() {
+            // A single broker needs no other one to create the built-in streams.
+            if let Err(error) = control::enable_streams_now(&store).await {
+                tracing::warn!(%error, "the built-in streams cannot be created yet");
+            }
+        } else if is_new_cluster {
+            store.is_forming.store(true, Ordering::Relaxed);
+            control::wait_until_stable(&store).await;
+            store.is_forming.store(false, Ordering::Relaxed);
         }
+
         store.spawn_until_stopped(control::create_built_in_streams(store.clone()));
         store.connect_authenticator().await;
         let stop_commit_task = CancellationToken::new();
@@ -355,12 +372,11 @@ impl Node {
 }
 
 impl NodeContext {
-    /// Finds the cluster or creates it, and starts the Raft group of the metadata and one for each partition. Also
-    /// returns what this broker announces about itself.
+    /// Finds the cluster or creates it, and starts the Raft group of the metadata and one for each partition.
     async fn start_groups(
         &self,
         addresses: &AdvertisedAddresses,
-    ) -> Result<(Arc<MetadataStore>, Arc<Partitions>, BrokerInfo), NodeError> {
+    ) -> Result<StartedGroups, NodeError> {
         let Self { config, data_dir, peers, rpc_handler, events, .. } = self;
         rpc_handler.set_peers(peers.clone());
         let BrokerIdentity { peers: peer_addresses, initial_members, .. } = data_dir.identity();
@@ -444,7 +460,8 @@ impl NodeContext {
             (defaults, metadata.state().watch_retention()),
             self.shared_quota_bytes.clone(),
         );
-        Ok((metadata, Arc::new(partitions), own_info))
+        let is_new_cluster = !has_entries && matches!(bootstrap, BootstrapMode::Members(_));
+        Ok(StartedGroups { metadata, partitions: Arc::new(partitions), own_info, is_new_cluster })
     }
 
     /// Starts a Raft group on `log`. Returns `None` if the start finds corruption that the opening of the log has
@@ -592,11 +609,17 @@ impl NodeContext {
         mut opened: (Log, OpenReport),
         bootstrap: &BootstrapMode,
     ) -> Result<Arc<MetadataStore>, NodeError> {
+        // The first member of the list campaigns, and the last broker is the preferred leader of the metadata.
+        let mut bootstrap = bootstrap.clone();
+        if let BootstrapMode::Members(members) = &mut bootstrap {
+            members.reverse();
+        }
+
         let (state_machine, group) = loop {
             let log = self.repair_metadata_log(opened.0, opened.1).await?;
             let state_machine = Arc::new(MetadataStateMachine::default());
             if let Some(group) = self
-                .start_group(GroupId::Metadata, log, state_machine.clone(), bootstrap, None)
+                .start_group(GroupId::Metadata, log, state_machine.clone(), &bootstrap, None)
                 .await?
             {
                 break (state_machine, group);
@@ -786,6 +809,7 @@ impl NodeContext {
             readiness: Arc::default(),
             lag_cache: tokio::sync::Mutex::default(),
             broker: self.config.broker,
+            is_forming: false.into(),
             rebuild_delay: self.config.placement.rebuild_delay,
             address,
             events: self.events.clone(),

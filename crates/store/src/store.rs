@@ -3,7 +3,7 @@
 //! program.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -67,6 +67,8 @@ pub struct Store {
     /// Held while the lag of consumers is counted, so that counting occupies only one thread.
     pub(crate) lag_cache: tokio::sync::Mutex<LagCache>,
     pub(crate) broker: BrokerId,
+    /// Whether this broker forms a new cluster with others, and does not serve clients yet.
+    pub(crate) is_forming: AtomicBool,
     /// See [`crate::PlacementConfig::rebuild_delay`].
     pub(crate) rebuild_delay: Duration,
     /// The address at which clients reach this broker.

@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use std::thread::{self, ThreadId};
 
 use nix::sys::signal::Signal;
+use parking_lot::{Condvar, Mutex};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -23,6 +25,44 @@ pub struct Cluster {
     dir: TempDir,
     flags: Vec<String>,
     nodes: BTreeMap<u64, ClusterNode>,
+    _permit: ClusterPermit,
+}
+
+/// The election timeout of a cluster whose flags name none. With the default, unoptimized brokers on a busy host replace
+/// leaders that are alive.
+const ELECTION_TIMEOUT: &str = "--election-timeout=750ms";
+
+/// The thread of each [`ClusterPermit`].
+static PERMIT_HOLDERS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
+static PERMIT_RELEASED: Condvar = Condvar::new();
+
+/// Allows a test to run several brokers. An overloaded host would delay their heartbeats, so the number of such tests is
+/// limited, however many threads the test runner has.
+pub struct ClusterPermit(ThreadId);
+
+impl ClusterPermit {
+    /// Waits for a permit. A test that has one gets more at once, because it could otherwise wait for itself.
+    pub fn acquire() -> Self {
+        // The brokers of a test spend about half of their time waiting.
+        let permits_max = 2 * thread::available_parallelism().map_or(1, usize::from);
+        let me = thread::current().id();
+
+        let mut holders = PERMIT_HOLDERS.lock();
+        PERMIT_RELEASED.wait_while(&mut holders, |holders| {
+            holders.len() >= permits_max && !holders.contains(&me)
+        });
+        holders.push(me);
+        Self(me)
+    }
+}
+
+impl Drop for ClusterPermit {
+    fn drop(&mut self) {
+        let mut holders = PERMIT_HOLDERS.lock();
+        let index = holders.iter().position(|holder| *holder == self.0).expect("it was acquired");
+        holders.swap_remove(index);
+        PERMIT_RELEASED.notify_one();
+    }
 }
 
 /// The addresses of a broker, and its process if it runs.
@@ -46,7 +86,8 @@ impl Cluster {
     pub fn planned(brokers: u64, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
         let dir = tempfile::tempdir().expect("a directory");
-        let mut cluster = Self { dir, flags, nodes: BTreeMap::new() };
+        let mut cluster =
+            Self { dir, flags, nodes: BTreeMap::new(), _permit: ClusterPermit::acquire() };
         cluster.plan(1..=brokers);
         cluster
     }
@@ -97,6 +138,9 @@ impl Cluster {
             names.into_iter().zip(&addresses).flat_map(|(name, value)| [name, value.as_str()]),
         );
         flags.extend(self.flags.iter().map(String::as_str));
+        if !flags.iter().any(|flag| flag.starts_with("--election-timeout")) {
+            flags.push(ELECTION_TIMEOUT);
+        }
         let process = BrokerProcess::spawn(&self.data_dir(id), &flags);
         self.nodes.get_mut(&id).expect("planned").process = Some(process);
     }
@@ -246,17 +290,11 @@ impl Cluster {
         })
     }
 
-    /// Waits until every running broker is ready and has the built-in streams, and every group has a leader.
+    /// Waits until every running broker is ready, and every group has a leader.
     pub fn wait_until_ready(&self) {
         let running = self.running();
-        // A new cluster creates these streams after it has begun to serve clients, and `series` last.
-        let has_streams = |view: Value| {
-            view["groups"].as_array().expect("a list").iter().any(|it| it["stream"] == "series")
-        };
         wait_until("all brokers are ready", || {
-            running.iter().all(|id| {
-                self.get(*id, "/readyz").0 == 200 && self.view(*id).is_some_and(has_streams)
-            })
+            running.iter().all(|id| self.get(*id, "/readyz").0 == 200)
         });
         let view = self.view(running[0]).expect("a cluster view");
         for group in view["groups"].as_array().expect("a list") {

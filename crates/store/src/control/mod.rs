@@ -5,6 +5,7 @@
 //! - quorum: whether the cluster can continue without a broker, which is checked before a broker is removed
 //! - placement: assigns the replicas of partitions to brokers, and removes brokers that are decommissioned
 //! - reconciler, replica_changes: move replicas and leaders to the brokers that should have them
+//! - first_start: waits until a new cluster is stable
 //! - streams: changes the table of streams, and writes fences
 //! - consumers: rewinds the positions of a consumer, or deletes them on request or when the consumer has expired
 //! - client_state_expiry: releases the states of disconnected clients, stores their wills, and deletes expired states
@@ -28,6 +29,7 @@ mod consumer_positions;
 mod coordinator;
 mod dead_letter;
 mod disk_errors;
+mod first_start;
 mod format_version;
 mod membership;
 mod placement;
@@ -47,6 +49,7 @@ pub use consumer_positions::{expire_consumers, reset_consumer, rewind_consumer};
 pub use coordinator::CoordinatorEpoch;
 pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
+pub use first_start::wait_until_stable;
 pub use membership::{ClusterChange, apply_change};
 pub use placement::{available_brokers, creation, place_partitions, run_placement};
 pub use readiness::{AlertingCheck, ReadinessFailure};

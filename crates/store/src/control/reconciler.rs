@@ -9,8 +9,9 @@
 //! the leaders of the groups are chosen round-robin among the voters. So leaders are spread evenly, and a broker that returns after an outage
 //! leads the same groups as before.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex};
@@ -318,16 +319,14 @@ impl Reconciler {
         assignment: Option<&Assignment>,
     ) {
         let store = &self.store;
-        let id = group.id();
-        let chosen =
-            store.metadata.state().preferred(id).filter(|it| view.members.voters.contains(it));
-        let Some(target) =
-            preferred_leader(id, view, chosen.or(assignment.map(|it| BrokerId(it.replicas[0]))))
+        let Some(target) = preferred_leader_of(store, group.id(), &view.members.voters, assignment)
         else {
             return;
         };
         let alive_for = store.failure_detector.alive_for(target);
-        let is_ready = alive_for.is_some_and(|time| time >= UPTIME_BEFORE_LEADING)
+        let is_forming = store.is_forming.load(Ordering::Relaxed);
+        let is_ready = alive_for.is_some_and(|time| is_forming || time >= UPTIME_BEFORE_LEADING)
+            && !view.members.changing
             && has_caught_up(view, target);
         if target != store.broker && is_ready {
             self.transfer(group, target).await;
@@ -468,13 +467,24 @@ fn has_caught_up(view: &RaftGroupState, broker: BrokerId) -> bool {
 }
 
 /// Returns the broker that should lead a Raft group.
+pub(super) fn preferred_leader_of(
+    store: &Store,
+    id: GroupId,
+    voters: &BTreeSet<BrokerId>,
+    assignment: Option<&Assignment>,
+) -> Option<BrokerId> {
+    let chosen = store.metadata.state().preferred(id).filter(|broker| voters.contains(broker));
+    let assigned = assignment.map(|assignment| BrokerId(assignment.replicas[0]));
+    preferred_leader(id, voters, chosen.or(assigned))
+}
+
 fn preferred_leader(
     id: GroupId,
-    view: &RaftGroupState,
+    voters: &BTreeSet<BrokerId>,
     preferred: Option<BrokerId>,
 ) -> Option<BrokerId> {
-    let voters: Vec<_> = view.members.voters.iter().copied().collect();
-    if view.members.changing || voters.is_empty() {
+    let voters: Vec<_> = voters.iter().copied().collect();
+    if voters.is_empty() {
         return None;
     }
     // Partition 0 is led by the first voter, partition 1 by the second, and so on. The Raft group of the metadata is
@@ -492,11 +502,10 @@ mod tests {
     use aklight_common::PartitionId;
 
     use super::*;
-    use crate::control::replica_changes::tests::view;
 
     #[test]
     fn leaders_are_round_robin_unless_one_is_preferred() {
-        let three = view(&[1, 2, 3], &[], &[]);
+        let three = BTreeSet::from([1, 2, 3].map(BrokerId));
         let leader = |id| preferred_leader(id, &three, None).expect("a leader").0;
         let partition = |id| GroupId::Partition(PartitionId(id));
         assert_eq!([leader(partition(0)), leader(partition(1)), leader(partition(2))], [1, 2, 3]);
