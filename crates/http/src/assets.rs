@@ -57,16 +57,16 @@ pub(super) fn version() -> String {
 }
 
 /// Returns the web UI.
-#[utoipa::path(get, path = "/",
-    responses((status = 200, description = "HTML", body = String, content_type = "text/html")))]
+#[cfg_attr(test, utoipa::path(get, path = "/",
+    responses((status = 200, description = "HTML", body = String, content_type = "text/html"))))]
 pub(super) async fn index(headers: HeaderMap) -> Result<Response, Problem> {
     let file = WebFiles::get("index.html").ok_or_else(not_found)?;
     Ok(file_response(HTML, file.data, CONTENT_SECURITY_POLICY, &headers))
 }
 
 /// Returns a file of the web UI.
-#[utoipa::path(get, path = "/page/{name}", params(("name" = String, Path, example = "main.js")),
-    responses((status = 200, description = "The file", body = String, content_type = "*/*")))]
+#[cfg_attr(test, utoipa::path(get, path = "/page/{name}", params(("name" = String, Path, example = "main.js")),
+    responses((status = 200, description = "The file", body = String, content_type = "*/*"))))]
 pub(super) async fn asset(
     State(state): State<SharedState>,
     Path(name): Path<String>,
@@ -125,16 +125,16 @@ fn file_response(
 const DOCS_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Shows the OpenAPI document in Swagger UI.
-#[utoipa::path(get, path = "/docs",
-    responses((status = 200, description = "HTML", body = String, content_type = "text/html")))]
+#[cfg_attr(test, utoipa::path(get, path = "/docs",
+    responses((status = 200, description = "HTML", body = String, content_type = "text/html"))))]
 pub(super) async fn docs_index(headers: HeaderMap) -> Response {
     let bytes = include_bytes!("docs/index.html");
     file_response(HTML, bytes.into(), DOCS_POLICY, &headers)
 }
 
 /// Returns a file of `/docs`.
-#[utoipa::path(get, path = "/docs/{name}", params(("name" = String, Path, example = "main.js")),
-    responses((status = 200, description = "The file", body = String, content_type = "*/*")))]
+#[cfg_attr(test, utoipa::path(get, path = "/docs/{name}", params(("name" = String, Path, example = "main.js")),
+    responses((status = 200, description = "The file", body = String, content_type = "*/*"))))]
 pub(super) async fn docs_asset(
     Path(name): Path<String>,
     headers: HeaderMap,
@@ -148,4 +148,14 @@ pub(super) async fn docs_asset(
         _ => return Err(not_found()),
     };
     Ok(file_response(content_type(&name)?, bytes, DOCS_POLICY, &headers))
+}
+
+/// `routes/openapi.rs` generates this file.
+pub(super) const OPENAPI_DOCUMENT: &str = include_str!("../openapi.json");
+
+/// Returns the OpenAPI document.
+#[cfg_attr(test, utoipa::path(get, path = "/openapi.json",
+    responses((status = 200, description = "An OpenAPI document", body = Object))))]
+pub(super) async fn openapi() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], OPENAPI_DOCUMENT)
 }

@@ -10,26 +10,28 @@ use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::AuthenticatedStore;
 use super::body::{DoneResponse, JsonBody};
 use super::problem::Problem;
 
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AddBrokerRequest {
     id: u64,
     peer: String,
 }
 
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RemoveBrokerRequest {
     id: u64,
 }
 
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct DecommissionRequest {
     id: u64,
@@ -38,7 +40,8 @@ pub(crate) struct DecommissionRequest {
     cancel: bool,
 }
 
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ReplaceBrokerRequest {
     dead: u64,
@@ -46,14 +49,16 @@ pub(crate) struct ReplaceBrokerRequest {
     peer: String,
 }
 
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TransferLeaderRequest {
     group: String,
     to: u64,
 }
 
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct FaultRequest {
     broker: u64,
@@ -62,8 +67,8 @@ pub(crate) struct FaultRequest {
 }
 
 /// Shows brokers, Raft groups, leaders, and replica positions.
-#[utoipa::path(get, path = "/cluster",
-    responses((status = 200, description = "The cluster as this broker sees it", body = ClusterView)))]
+#[cfg_attr(test, utoipa::path(get, path = "/cluster",
+    responses((status = 200, description = "The cluster as this broker sees it", body = ClusterView))))]
 pub(super) async fn status(AuthenticatedStore(store): AuthenticatedStore) -> Json<ClusterView> {
     Json(store.cluster())
 }
@@ -81,9 +86,9 @@ async fn apply_change(store: StoreHandle, change: ClusterChange) -> Result<Respo
 }
 
 /// Adds a broker.
-#[utoipa::path(post, path = "/cluster/add", request_body = AddBrokerRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/cluster/add", request_body = AddBrokerRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The state of the cluster does not allow this")))]
+        (status = 409, description = "The state of the cluster does not allow this"))))]
 pub(super) async fn add(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(AddBrokerRequest { id, peer }): JsonBody<AddBrokerRequest>,
@@ -92,9 +97,9 @@ pub(super) async fn add(
 }
 
 /// Removes a broker.
-#[utoipa::path(post, path = "/cluster/remove", request_body = RemoveBrokerRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/cluster/remove", request_body = RemoveBrokerRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The state of the cluster does not allow this")))]
+        (status = 409, description = "The state of the cluster does not allow this"))))]
 pub(super) async fn remove(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(RemoveBrokerRequest { id }): JsonBody<RemoveBrokerRequest>,
@@ -103,9 +108,9 @@ pub(super) async fn remove(
 }
 
 /// Starts to move all replicas away from a broker, which is then removed. `GET /cluster` shows the progress.
-#[utoipa::path(post, path = "/cluster/decommission", request_body = DecommissionRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/cluster/decommission", request_body = DecommissionRequest,
     responses((status = 200, description = "Started, or cancelled", body = DoneResponse),
-        (status = 409, description = "The state of the cluster does not allow this")))]
+        (status = 409, description = "The state of the cluster does not allow this"))))]
 pub(super) async fn decommission(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(DecommissionRequest { id, cancel }): JsonBody<DecommissionRequest>,
@@ -116,9 +121,9 @@ pub(super) async fn decommission(
 }
 
 /// Replaces a dead broker with a new one.
-#[utoipa::path(post, path = "/cluster/replace", request_body = ReplaceBrokerRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/cluster/replace", request_body = ReplaceBrokerRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The state of the cluster does not allow this")))]
+        (status = 409, description = "The state of the cluster does not allow this"))))]
 pub(super) async fn replace(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(ReplaceBrokerRequest { dead, id, peer }): JsonBody<ReplaceBrokerRequest>,
@@ -128,9 +133,9 @@ pub(super) async fn replace(
 }
 
 /// Transfers the leadership of a Raft group to another broker.
-#[utoipa::path(post, path = "/cluster/transfer-leader", request_body = TransferLeaderRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/cluster/transfer-leader", request_body = TransferLeaderRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The state of the cluster does not allow this")))]
+        (status = 409, description = "The state of the cluster does not allow this"))))]
 pub(super) async fn transfer_leader(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(TransferLeaderRequest { group, to }): JsonBody<TransferLeaderRequest>,
@@ -139,9 +144,9 @@ pub(super) async fn transfer_leader(
 }
 
 /// Injects a fault into a broker that was started with `--allow-faults`.
-#[utoipa::path(post, path = "/fault", request_body = FaultRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/fault", request_body = FaultRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The state of the cluster does not allow this")))]
+        (status = 409, description = "The state of the cluster does not allow this"))))]
 pub(super) async fn fault(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(FaultRequest { broker, fault, ms }): JsonBody<FaultRequest>,
@@ -150,8 +155,8 @@ pub(super) async fn fault(
 }
 
 /// Returns a part of a backup. Only `aklight backup --cluster` of the same release can use it.
-#[utoipa::path(post, path = "/cluster/backup", request_body = Object,
-    responses((status = 200, description = "The part", content_type = "application/octet-stream")))]
+#[cfg_attr(test, utoipa::path(post, path = "/cluster/backup", request_body = Object,
+    responses((status = 200, description = "The part", content_type = "application/octet-stream"))))]
 pub(super) async fn backup(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(request): JsonBody<BackupRequest>,

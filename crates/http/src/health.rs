@@ -8,15 +8,15 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::SharedState;
 
 /// An operational event of this broker.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Event)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Event))]
 pub(super) struct EventResponse {
-    #[schema(format = DateTime)]
+    #[cfg_attr(test, schema(format = DateTime))]
     at: String,
     level: &'static str,
     kind: &'static str,
@@ -33,22 +33,24 @@ impl From<BrokerEvent> for EventResponse {
 }
 
 /// Liveness check: reports whether the process responds.
-#[utoipa::path(get, path = "/livez",
-    responses((status = 200, description = "`alive`", body = String)))]
+#[cfg_attr(test, utoipa::path(get, path = "/livez",
+    responses((status = 200, description = "`alive`", body = String))))]
 pub(super) async fn livez() -> &'static str {
     "alive\n"
 }
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct ReadyQuery {
     /// With `alerting`, only writes are checked. Use this to wait for the broker before its consumer is started.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     exclude: Option<ReadinessCheck>,
 }
 
 /// A check that can be excluded.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 enum ReadinessCheck {
     Alerting,
@@ -57,12 +59,12 @@ enum ReadinessCheck {
 /// Readiness check: reports whether records can be stored and a consumer is evaluating rules.
 ///
 /// A broker that has never had a consumer is ready without one, unless it was started with `--expect-consumer`.
-#[utoipa::path(get, path = "/readyz", params(ReadyQuery),
+#[cfg_attr(test, utoipa::path(get, path = "/readyz", params(ReadyQuery),
     responses((status = 200, body = String,
             description = "`ready`. Further lines warn of under-replicated partitions, and of `--insecure`"),
         (status = 400, description = "`exclude` names an unknown check"),
         (status = 503, body = String,
-            description = "The failed checks, one per line. Details are omitted when authentication is required")))]
+            description = "The failed checks, one per line. Details are omitted when authentication is required"))))]
 pub(super) async fn readyz(
     State(state): State<SharedState>,
     query: Result<Query<ReadyQuery>, QueryRejection>,
@@ -101,8 +103,8 @@ pub(super) async fn readyz(
 }
 
 /// Lists recent events, the oldest first.
-#[utoipa::path(get, path = "/debug/events",
-    responses((status = 200, description = "The events", body = Vec<EventResponse>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/debug/events",
+    responses((status = 200, description = "The events", body = Vec<EventResponse>))))]
 pub(super) async fn events(State(state): State<SharedState>) -> Json<Vec<EventResponse>> {
     Json(state.events.recent().into_iter().map(EventResponse::from).collect())
 }

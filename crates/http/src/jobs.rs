@@ -18,7 +18,6 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use utoipa::ToSchema;
 
 use crate::AuthenticatedStore;
 use crate::api::ReadContext;
@@ -100,18 +99,19 @@ fn error_of(store: &StoreHandle, status: &JobStatus) -> Option<String> {
     staged.filter(|text| !text.is_empty()).or_else(|| status.error.clone())
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct JobFailures {
     /// Why the job has failed, or why its run is being repeated.
     error: Option<String>,
     /// At most 200 of the inputs that have failed and were not retried. Each has `command`, `record` and `error`.
-    #[schema(value_type = Vec<Object>)]
+    #[cfg_attr(test, schema(value_type = Vec<Object>))]
     dead_letters: Vec<JobDeadLetter>,
 }
 
 /// Returns the error and the dead letters of a job. Only its owner and administrators may read them.
-#[utoipa::path(get, path = "/jobs/{name}/failures", params(("name" = String, Path, example = "word-count")),
-    responses((status = 200, description = "The failures", body = JobFailures)))]
+#[cfg_attr(test, utoipa::path(get, path = "/jobs/{name}/failures", params(("name" = String, Path, example = "word-count")),
+    responses((status = 200, description = "The failures", body = JobFailures))))]
 pub(crate) async fn failures(
     AuthenticatedStore(store): AuthenticatedStore,
     context: ReadContext,
@@ -136,9 +136,9 @@ pub(crate) async fn failures(
 }
 
 /// Stops a job.
-#[utoipa::path(post, path = "/jobs/{name}/stop", params(("name" = String, Path, example = "word-count")),
+#[cfg_attr(test, utoipa::path(post, path = "/jobs/{name}/stop", params(("name" = String, Path, example = "word-count")),
     responses((status = 200, description = "The server has been asked to", body = DoneResponse),
-        (status = 409, description = "The job or the jobs server is not running")))]
+        (status = 409, description = "The job or the jobs server is not running"))))]
 pub(crate) async fn stop(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(name): Path<String>,
@@ -153,9 +153,9 @@ pub(crate) async fn stop(
 }
 
 /// Continues a job that has failed or was stopped, and repeats its runs that have dead letters.
-#[utoipa::path(post, path = "/jobs/{name}/retry", params(("name" = String, Path, example = "word-count")),
+#[cfg_attr(test, utoipa::path(post, path = "/jobs/{name}/retry", params(("name" = String, Path, example = "word-count")),
     responses((status = 200, description = "The server has been asked to", body = DoneResponse),
-        (status = 409, description = "There is nothing to retry, or no jobs server is running")))]
+        (status = 409, description = "There is nothing to retry, or no jobs server is running"))))]
 pub(crate) async fn retry(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(name): Path<String>,
@@ -167,15 +167,17 @@ pub(crate) async fn retry(
     Ok(DoneResponse::json(format!("the job {name} is being retried")))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewSqlQuery {
     /// The statements, separated by semicolons. The result is that of the last one.
-    #[schema(example = "show tables")]
+    #[cfg_attr(test, schema(example = "show tables"))]
     sql: String,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct SqlQueryStatus {
     /// Names the query in the other requests.
     id: String,
@@ -189,9 +191,9 @@ pub(crate) struct SqlQueryStatus {
 }
 
 /// Starts a SQL query on the jobs server.
-#[utoipa::path(post, path = "/sql", request_body = NewSqlQuery,
+#[cfg_attr(test, utoipa::path(post, path = "/sql", request_body = NewSqlQuery,
     responses((status = 200, description = "The query is submitted", body = SqlQueryStatus),
-        (status = 409, description = "No jobs server is running")))]
+        (status = 409, description = "No jobs server is running"))))]
 pub(crate) async fn start_query(
     AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
@@ -234,9 +236,9 @@ fn find_query(store: &StoreHandle, id: &str) -> Result<(Job, (u32, u64)), Proble
 }
 
 /// Returns the state of a query, and its result once it is done.
-#[utoipa::path(get, path = "/sql/{id}", params(("id" = String, Path, example = "0-17")),
+#[cfg_attr(test, utoipa::path(get, path = "/sql/{id}", params(("id" = String, Path, example = "0-17")),
     responses((status = 200, description = "The query", body = SqlQueryStatus),
-        (status = 409, description = "The query is too old")))]
+        (status = 409, description = "The query is too old"))))]
 pub(crate) async fn query_status(
     context: ReadContext,
     Path(id): Path<String>,
@@ -279,9 +281,9 @@ pub(crate) async fn query_status(
 }
 
 /// Stops a query.
-#[utoipa::path(delete, path = "/sql/{id}", params(("id" = String, Path, example = "0-17")),
+#[cfg_attr(test, utoipa::path(delete, path = "/sql/{id}", params(("id" = String, Path, example = "0-17")),
     responses((status = 200, description = "The server has been asked to", body = DoneResponse),
-        (status = 409, description = "No jobs server is running")))]
+        (status = 409, description = "No jobs server is running"))))]
 pub(crate) async fn stop_query(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,

@@ -43,6 +43,7 @@ mod metrics;
 mod problem;
 mod prometheus;
 mod routes;
+#[cfg(test)]
 mod schemas;
 mod settings;
 mod sqs;

@@ -19,7 +19,6 @@ use axum::body::to_bytes;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use utoipa::ToSchema;
 
 /// The content type of an error.
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
@@ -29,7 +28,8 @@ pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 const AXUM_ERROR_BYTES_MAX: usize = 16 << 10;
 
 /// An error, as in RFC 9457.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct ProblemDetails<'a> {
     /// Always `about:blank`: the status indicates which kind of error this is.
     r#type: &'a str,

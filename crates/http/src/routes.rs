@@ -3,11 +3,12 @@
 //! Every row must state its access policy ([`RoutePolicy`]), so a route cannot become public by accident. `auth_layer`
 //! enforces it before the handler runs. The store checks the permissions for each topic and account again.
 //!
-//! A row does not compile unless its handler has a `#[utoipa::path]`. `openapi` builds `/openapi.json` from these
+//! The tests do not compile unless each handler has a `utoipa::path`. `openapi` generates `/openapi.json` from these
 //! descriptions and from the rows.
 //!
 //! `broker/tests/it/auth_http.rs` sends invalid credentials to every row.
 
+#[cfg(test)]
 mod openapi;
 
 use aklight_auth::AuthError;
@@ -16,7 +17,6 @@ use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
-use utoipa::OpenApi;
 
 use super::api::{
     actions, custom_metrics, forget, history, last, live, overview, records, series, server,
@@ -46,16 +46,25 @@ pub struct Route {
     class: Option<RequestClass>,
     handler: MethodRouter<SharedState>,
     /// Builds an OpenAPI document that describes only this route's handler.
+    #[cfg(test)]
     describe: fn() -> utoipa::openapi::OpenApi,
 }
 
 macro_rules! row {
     ($route:ident, $method:literal, $path:literal, $policy:expr, $module:ident::$name:ident) => {{
-        #[derive(OpenApi)]
+        #[cfg(test)]
+        #[derive(utoipa::OpenApi)]
         #[openapi(paths($module::$name))]
         struct RouteDoc;
-        let (handler, describe) = (routing::$route($module::$name), RouteDoc::openapi);
-        Route { method: $method, path: $path, policy: $policy, class: None, handler, describe }
+        Route {
+            method: $method,
+            path: $path,
+            policy: $policy,
+            class: None,
+            handler: routing::$route($module::$name),
+            #[cfg(test)]
+            describe: <RouteDoc as utoipa::OpenApi>::openapi,
+        }
     }};
 }
 
@@ -217,7 +226,7 @@ fn broker_routes() -> Vec<Route> {
     vec![
         get!("/", Public, assets::index),
         get!("/page/{*name}", Public, assets::asset),
-        get!("/openapi.json", Public, openapi::handler),
+        get!("/openapi.json", Public, assets::openapi),
         get!("/docs", Public, assets::docs_index),
         get!("/docs/{name}", Public, assets::docs_asset),
         get!("/livez", Public, health::livez),

@@ -11,7 +11,6 @@ use axum::http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::AuthenticatedStore;
 use crate::body::{self, JsonBody};
@@ -63,22 +62,24 @@ fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), P
     Ok(())
 }
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Path))]
 pub(crate) struct StreamPath {
     /// The name of the stream.
-    #[param(example = "logs")]
+    #[cfg_attr(test, param(example = "logs"))]
     name: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct StreamList {
     streams: Vec<StreamView>,
 }
 
 /// Lists the streams in which the account may read, write or administer a topic.
-#[utoipa::path(get, path = "/streams",
-    responses((status = 200, description = "The streams, in the order of their creation", body = StreamList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/streams",
+    responses((status = 200, description = "The streams, in the order of their creation", body = StreamList))))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<StreamList>, Problem> {
@@ -89,9 +90,9 @@ pub(crate) async fn list(
 ///
 /// Requires the permission `write` or `admin` for all topics that it claims, and `admin` if some of them have records.
 /// These records stay where they are.
-#[utoipa::path(post, path = "/streams", request_body = NewStream,
+#[cfg_attr(test, utoipa::path(post, path = "/streams", request_body = NewStream,
     responses((status = 201, description = "The new stream, which accepts records", body = StreamView),
-        (status = 409, description = "The name exists, a claim conflicts, or a quota is used up")))]
+        (status = 409, description = "The name exists, a claim conflicts, or a quota is used up"))))]
 pub(crate) async fn create(
     AuthenticatedStore(store): AuthenticatedStore,
     _: Query<NoQuery>,
@@ -106,8 +107,8 @@ pub(crate) async fn create(
 }
 
 /// Shows a stream, with its settings and the offsets of its partitions.
-#[utoipa::path(get, path = "/streams/{name}", params(StreamPath),
-    responses((status = 200, description = "The stream", body = StreamView)))]
+#[cfg_attr(test, utoipa::path(get, path = "/streams/{name}", params(StreamPath),
+    responses((status = 200, description = "The stream", body = StreamView))))]
 pub(crate) async fn get(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
@@ -118,9 +119,9 @@ pub(crate) async fn get(
 /// Changes the settings of a stream.
 ///
 /// The body is a JSON merge patch: a missing setting keeps its value, and null restores the default.
-#[utoipa::path(patch, path = "/streams/{name}", params(StreamPath), request_body = StreamSettings,
+#[cfg_attr(test, utoipa::path(patch, path = "/streams/{name}", params(StreamPath), request_body = StreamSettings,
     responses((status = 200, description = "The changed stream", body = StreamView),
-        (status = 409, description = "A built-in stream does not allow this, or another request has changed the stream")))]
+        (status = 409, description = "A built-in stream does not allow this, or another request has changed the stream"))))]
 pub(crate) async fn update(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
@@ -132,7 +133,8 @@ pub(crate) async fn update(
     Ok(Json(store.stream(&name).await?))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PartitionCount {
     /// The new number of partitions. It must be higher than the current one.
@@ -140,10 +142,10 @@ pub(crate) struct PartitionCount {
 }
 
 /// Adds partitions to a stream.
-#[utoipa::path(put, path = "/streams/{name}/partitions", params(StreamPath),
+#[cfg_attr(test, utoipa::path(put, path = "/streams/{name}/partitions", params(StreamPath),
     request_body = PartitionCount,
     responses((status = 200, description = "The stream, whose new partitions accept records", body = StreamView),
-        (status = 409, description = "The stream is built in, or a quota is used up")))]
+        (status = 409, description = "The stream is built in, or a quota is used up"))))]
 pub(crate) async fn add_partitions(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
@@ -154,9 +156,10 @@ pub(crate) async fn add_partitions(
     Ok(Json(store.stream(&name).await?))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct DeleteRecordsQuery {
     /// The id of a partition of the stream. The default is all of them.
     partition: Option<u32>,
@@ -177,9 +180,9 @@ async fn check_no_body(mut request: Request) -> Result<(), Problem> {
 /// Deletes the oldest records of a stream, or all of them.
 ///
 /// After status 503, the records of some partitions may be deleted.
-#[utoipa::path(delete, path = "/streams/{name}/records", params(StreamPath, DeleteRecordsQuery),
+#[cfg_attr(test, utoipa::path(delete, path = "/streams/{name}/records", params(StreamPath, DeleteRecordsQuery),
     responses((status = 200, description = "The stream with its new log start offsets", body = StreamView),
-        (status = 409, description = "The stream is built in, or its cleanup policy is `compact`")))]
+        (status = 409, description = "The stream is built in, or its cleanup policy is `compact`"))))]
 pub(crate) async fn delete_records(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
@@ -194,9 +197,9 @@ pub(crate) async fn delete_records(
 /// Deletes a stream with its records.
 ///
 /// Its topics then belong to the stream with the next most specific claim.
-#[utoipa::path(delete, path = "/streams/{name}", params(StreamPath),
+#[cfg_attr(test, utoipa::path(delete, path = "/streams/{name}", params(StreamPath),
     responses((status = 204, description = "The stream is deleted"),
-        (status = 409, description = "The stream is built in")))]
+        (status = 409, description = "The stream is built in"))))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,

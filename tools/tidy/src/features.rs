@@ -31,9 +31,9 @@ const fn optional(
 const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("aklight-app", "encryption", &["encryption::"]),
     optional("aklight-client", "admin", &["AdminClient"]),
-    optional("aklight-common", "openapi", &["#[derive(utoipa"]),
+    optional("aklight-common", "openapi", &["#[derive(ToSchema"]),
     optional("aklight-common", "tls", &["CertificateVerifier"]),
-    optional("aklight-protocol", "openapi", &["#[derive(utoipa"]),
+    optional("aklight-protocol", "openapi", &["#[derive(ToSchema"]),
     optional(
         "futures-util",
         "async-await async-await-macro futures-macro",

@@ -10,7 +10,6 @@ use aklight_store::StoreHandle;
 use axum::Json;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::ToSchema;
 
 use super::{AuthenticatedStore, UnixMillis};
 use crate::body::{DoneResponse, JsonBody};
@@ -22,7 +21,8 @@ const KEY: &[u8] = b"alerts";
 /// The maximum length of an alert rule's name that consumers accept, in bytes.
 const RULE_BYTES_MAX: usize = 64;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum AlertAction {
     Acknowledge,
@@ -34,25 +34,26 @@ enum AlertAction {
 }
 
 /// An action on alerts. With the field `ts` added, it is also the payload of the record.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Action {
     #[serde(skip_deserializing)]
     ts: u64,
-    #[schema(inline)]
+    #[cfg_attr(test, schema(inline))]
     action: AlertAction,
     /// The name of a rule, or `+` for all rules.
-    #[schema(example = "+")]
+    #[cfg_attr(test, schema(example = "+"))]
     rule: String,
     /// The topic pattern of the samples.
-    #[schema(example = "metrics/#")]
+    #[cfg_attr(test, schema(example = "metrics/#"))]
     r#match: String,
     /// The user's name. The default is `page`. When authentication is required, the account name is stored instead.
     #[serde(default = "default_user")]
     by: String,
     /// The end of a mute, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
     until: Option<UnixMillis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
@@ -150,8 +151,8 @@ pub(crate) async fn write(store: &StoreHandle, mut fields: Value) -> Result<(), 
 /// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test notification.
 ///
 /// The action is stored as a record of `actions/alerts`.
-#[utoipa::path(post, path = "/api/alerts/actions", request_body = Action,
-    responses((status = 200, description = "Done", body = DoneResponse)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/alerts/actions", request_body = Action,
+    responses((status = 200, description = "Done", body = DoneResponse))))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(mut action): JsonBody<Action>,

@@ -17,13 +17,14 @@ use serde_json::value::RawValue;
 use super::AuthenticatedStore;
 use crate::body::DoneResponse;
 use crate::problem::Problem;
+#[cfg(test)]
 use crate::schemas::Sample;
 
 /// Stores a custom metric under `metrics/{topic}`.
-#[utoipa::path(post, path = "/metrics/{topic}", request_body = Sample,
+#[cfg_attr(test, utoipa::path(post, path = "/metrics/{topic}", request_body = Sample,
     params(("topic" = String, Path, description = "Levels with `/` between them", example = "shop/orders")),
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The topic has another value at this `ts`")))]
+        (status = 409, description = "The topic has another value at this `ts`"))))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(name): Path<String>,

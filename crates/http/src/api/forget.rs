@@ -10,16 +10,16 @@ use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 
 use super::AuthenticatedStore;
 use crate::body::{DoneResponse, JsonBody};
 use crate::problem::Problem;
 
 /// Either `{"producer": "…"}` or `{"consumer": "…"}`.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-#[schema(as = Forget)]
+#[cfg_attr(test, schema(as = Forget))]
 pub(crate) enum ForgetRequest {
     /// A host, by the name of its producer.
     Producer(String),
@@ -30,9 +30,9 @@ pub(crate) enum ForgetRequest {
 /// Hides a host or a consumer that has stopped, until it sends again.
 ///
 /// The request is stored as a record of `info/docker/{producer}` or `consumers/{consumer}`.
-#[utoipa::path(post, path = "/api/forget", request_body = ForgetRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/api/forget", request_body = ForgetRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The consumer cannot be forgotten now")))]
+        (status = 409, description = "The consumer cannot be forgotten now"))))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(forget): JsonBody<ForgetRequest>,

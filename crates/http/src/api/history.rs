@@ -9,10 +9,10 @@ use aklight_store::history::{Chart, ChartRequest};
 use axum::extract::Query;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
-use utoipa::IntoParams;
 
 use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
+#[cfg(test)]
 use crate::schemas::History;
 
 /// The length of the time range if `from` is omitted.
@@ -32,28 +32,29 @@ struct HistoryResponse {
     chart: Chart,
 }
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct HistoryQuery {
     /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
-    #[param(value_type = String, example = "metrics/#")]
+    #[cfg_attr(test, param(value_type = String, example = "metrics/#"))]
     r#match: Patterns,
     /// The start of the range, in Unix milliseconds. The default is five minutes before the end.
-    #[param(value_type = Option<u64>)]
+    #[cfg_attr(test, param(value_type = Option<u64>))]
     from: Option<UnixMillis>,
     /// The end of the range, in Unix milliseconds. The default is now.
-    #[param(value_type = Option<u64>)]
+    #[cfg_attr(test, param(value_type = Option<u64>))]
     to: Option<UnixMillis>,
     /// The maximum number of steps.
-    #[param(minimum = 1, maximum = 1000, default = 289)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000, default = 289))]
     points: Option<u64>,
     /// At most 16 fields of the payload, separated by commas.
-    #[param(default = "value")]
+    #[cfg_attr(test, param(default = "value"))]
     fields: Option<String>,
     /// How far the clock that set the records' timestamps lags the broker's clock, in milliseconds. Negative if it is
     /// ahead.
-    #[param(default = 0)]
+    #[cfg_attr(test, param(default = 0))]
     behind: Option<i64>,
 }
 
@@ -61,9 +62,9 @@ pub(crate) struct HistoryQuery {
 ///
 /// Each step has the mean, the minimum and the maximum of all its samples. In a range of over 15 minutes, steps are
 /// whole minutes or hours, and are aligned to them. Only topics below `metrics/` have a history.
-#[utoipa::path(get, path = "/api/history", params(HistoryQuery),
+#[cfg_attr(test, utoipa::path(get, path = "/api/history", params(HistoryQuery),
     responses((status = 200, description = "A series for each topic and field", body = History),
-        (status = 409, description = "The query needs too much memory or time")))]
+        (status = 409, description = "The query needs too much memory or time"))))]
 pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<HistoryQuery>,

@@ -14,36 +14,37 @@ use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::Value;
-use utoipa::IntoParams;
 
 use super::record_json::{PayloadFormat, RecordList, RecordPage};
 use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
+#[cfg(test)]
 use crate::schemas::Records;
 
 /// The newest records are read from the store for this many topics at a time.
 const TOPICS_PER_READ: usize = 1000;
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct LastQuery {
     /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
-    #[param(value_type = String, example = "metrics/#")]
+    #[cfg_attr(test, param(value_type = String, example = "metrics/#"))]
     r#match: Patterns,
     /// Only topics that have a record since this time, in Unix milliseconds.
-    #[param(value_type = Option<u64>)]
+    #[cfg_attr(test, param(value_type = Option<u64>))]
     from: Option<UnixMillis>,
     /// The maximum number of topics that match the other parameters. Those with the newest records are returned.
     limit: Option<usize>,
     /// Only records in which a payload field equals a string, as in `state=firing`, or is another string: `state!=ok`.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     r#where: Option<FieldFilter>,
     /// Words separated by spaces. Each must occur in the topic or the payload, ignoring case. With this
     /// parameter, `limit` keeps the first topics by name.
     search: Option<String>,
     /// Topic patterns to exclude.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     except: Option<Patterns>,
 }
 
@@ -87,8 +88,8 @@ fn contains_words(record: &Record<'_>, words: &str) -> bool {
 }
 
 /// Returns the newest record of each topic, ordered by topic.
-#[utoipa::path(get, path = "/api/last", params(LastQuery),
-    responses((status = 200, description = "The records", body = Records)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/last", params(LastQuery),
+    responses((status = 200, description = "The records", body = Records))))]
 pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<LastQuery>,

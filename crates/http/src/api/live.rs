@@ -30,7 +30,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use utoipa::IntoParams;
 
 use super::record_json::{PayloadFormat, RecordList};
 use super::{Patterns, ReadContext};
@@ -51,24 +50,25 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// requesting the current state.
 const LAG_MAX: u64 = 50_000;
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct LiveQuery {
     /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
-    #[param(value_type = String, example = "metrics/#")]
+    #[cfg_attr(test, param(value_type = String, example = "metrics/#"))]
     r#match: Patterns,
     /// With `text`, each payload is a string with its exact text, even if it is JSON.
     #[serde(default)]
-    #[param(inline, required = false)]
+    #[cfg_attr(test, param(inline, required = false))]
     payload: PayloadFormat,
 }
 
 /// Sends records as they are committed, as server-sent events.
 ///
 /// The events are `hello`, `records` (a list as in `/api/last`), `alive`, `gap` and `cut`.
-#[utoipa::path(get, path = "/api/live", params(LiveQuery),
-    responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/live", params(LiveQuery),
+    responses((status = 200, description = "Events", body = String, content_type = "text/event-stream"))))]
 pub(crate) async fn handler(
     ReadContext { state, store, conn }: ReadContext,
     Query(query): Query<LiveQuery>,

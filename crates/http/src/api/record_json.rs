@@ -14,7 +14,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 
 use super::RESPONSE_BYTES_MAX;
 
@@ -26,7 +25,8 @@ const DEPTH_MAX: usize = 64;
 pub(super) type RecordLocation = Option<(PartitionId, Offset)>;
 
 /// How a response shows payloads.
-#[derive(Debug, Clone, Copy, Default, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub(super) enum PayloadFormat {
     /// A JSON payload is a part of the response, and any other is a string.

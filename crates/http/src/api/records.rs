@@ -22,11 +22,11 @@ use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
-use utoipa::IntoParams;
 
 use super::record_json::{PayloadFormat, RecordList, RecordPage};
 use super::{Patterns, RESPONSE_BYTES_MAX, ReadContext, UnixMillis};
 use crate::problem::Problem;
+#[cfg(test)]
 use crate::schemas::Records;
 
 /// The maximum number of records in a response. A request without `limit` gets at most `LIMIT_DEFAULT` records.
@@ -44,24 +44,25 @@ const DEFAULT_LOOKBACK_US: u64 = 24 * 3600 * 1_000_000;
 /// second.
 const READ_BYTES_MAX: usize = 64 << 20;
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct RecordsQuery {
     /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
-    #[param(value_type = String, example = "metrics/#")]
+    #[cfg_attr(test, param(value_type = String, example = "metrics/#"))]
     r#match: Patterns,
     /// The start of the range, in Unix milliseconds. The default is a day before the end.
-    #[param(value_type = Option<u64>)]
+    #[cfg_attr(test, param(value_type = Option<u64>))]
     from: Option<UnixMillis>,
     /// The end of the range, in Unix milliseconds. The default is now.
-    #[param(value_type = Option<u64>)]
+    #[cfg_attr(test, param(value_type = Option<u64>))]
     to: Option<UnixMillis>,
     /// The maximum number of records.
-    #[param(minimum = 1, maximum = 1000, default = 100)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000, default = 100))]
     limit: Option<usize>,
     /// Only records that are older than this position, which is the value of `next` in another response.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     before: Option<RecordPosition>,
     /// With `offset`, instead of a time range: the partition to read, the oldest record first.
     partition: Option<u32>,
@@ -69,7 +70,7 @@ pub(crate) struct RecordsQuery {
     offset: Option<u64>,
     /// With `text`, each payload is a string with its exact text, even if it is JSON.
     #[serde(default)]
-    #[param(inline, required = false)]
+    #[cfg_attr(test, param(inline, required = false))]
     payload: PayloadFormat,
 }
 
@@ -99,8 +100,8 @@ impl TryFrom<String> for RecordPosition {
 }
 
 /// Returns the records of a time range, the newest first, or those of a partition from an offset on.
-#[utoipa::path(get, path = "/api/records", params(RecordsQuery),
-    responses((status = 200, description = "The records", body = Records)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/records", params(RecordsQuery),
+    responses((status = 200, description = "The records", body = Records))))]
 pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<RecordsQuery>,

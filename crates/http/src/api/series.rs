@@ -7,42 +7,43 @@ use axum::Json;
 use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
-use utoipa::IntoParams;
 
 use super::record_json::{PayloadFormat, RecordList};
 use super::{AuthenticatedStore, Patterns, ReadContext, UnixMillis};
 use crate::body::DoneResponse;
 use crate::problem::Problem;
+#[cfg(test)]
 use crate::schemas::Records;
 
 /// By default, a topic is listed for this long after its last sample.
 const DEFAULT_RANGE_MS: u64 = 7 * 86_400_000;
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct SeriesQuery {
     /// One topic pattern. `+` matches one level, and `#` all remaining levels.
-    #[param(example = "metrics/series/#")]
+    #[cfg_attr(test, param(example = "metrics/series/#"))]
     r#match: String,
     /// Only topics that have a sample since this time, in Unix milliseconds. The default is seven days ago.
-    #[param(value_type = Option<u64>)]
+    #[cfg_attr(test, param(value_type = Option<u64>))]
     from: Option<UnixMillis>,
     /// The maximum number of topics. The first ones by name are returned.
     limit: Option<usize>,
     /// Words separated by spaces. Each must occur in the topic or in a label, ignoring case.
     search: Option<String>,
     /// Topic patterns to exclude, separated by `|`.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     except: Option<Patterns>,
 }
 
 /// Returns the last sample of each topic below `metrics/`, ordered by topic.
 ///
 /// Each series of an application or an exporter has a topic of its own here. `time` is the time of the sample.
-#[utoipa::path(get, path = "/api/series", params(SeriesQuery),
+#[cfg_attr(test, utoipa::path(get, path = "/api/series", params(SeriesQuery),
     responses((status = 200, description = "The samples", body = Records),
-        (status = 409, description = "The query needs too much memory or time")))]
+        (status = 409, description = "The query needs too much memory or time"))))]
 pub(crate) async fn list(
     context: ReadContext,
     Query(query): Query<SeriesQuery>,
@@ -88,9 +89,10 @@ pub(crate) async fn list(
     read.await
 }
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct FlushQuery {
     /// Whether the blocks of each day are then merged into one.
     compact: Option<bool>,
@@ -99,7 +101,7 @@ pub(crate) struct FlushQuery {
 /// Writes the samples that this broker has in memory to blocks.
 ///
 /// A broker does this by itself, and the log has the samples meanwhile. The request shortens the next start.
-#[utoipa::path(post, path = "/api/series/flush", params(FlushQuery), responses((status = 200, description = "Done", body = DoneResponse)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/series/flush", params(FlushQuery), responses((status = 200, description = "Done", body = DoneResponse))))]
 pub(crate) async fn flush(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(query): Query<FlushQuery>,

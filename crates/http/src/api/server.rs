@@ -4,12 +4,12 @@ use aklight_protocol::api::StorageView;
 use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState, assets};
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ServerInfo {
     /// The broker's time, in Unix milliseconds.
     now: u64,
@@ -29,7 +29,7 @@ pub(crate) struct ServerInfo {
 }
 
 /// Returns the version of this broker and its addresses.
-#[utoipa::path(get, path = "/api/server", responses((status = 200, description = "The broker", body = ServerInfo)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/server", responses((status = 200, description = "The broker", body = ServerInfo))))]
 pub(crate) async fn info(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
@@ -48,7 +48,7 @@ pub(crate) async fn info(
 }
 
 /// Returns this broker's disk use, the retention in force, and how many days of samples fit.
-#[utoipa::path(get, path = "/api/storage", responses((status = 200, description = "The disk use", body = StorageView)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/storage", responses((status = 200, description = "The disk use", body = StorageView))))]
 pub(crate) async fn storage(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<StorageView>, Problem> {

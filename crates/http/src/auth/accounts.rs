@@ -12,48 +12,51 @@ use axum::body::Bytes;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::body::{DoneResponse, JsonBody, header_text, read_secret_json};
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
+#[cfg(test)]
 use crate::schemas::Permissions;
 use crate::{AuthenticatedStore, SharedState};
 
 /// The role of a user who is registered without permissions.
 const DEFAULT_ROLE: &str = "viewer";
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = NewUser)]
+#[cfg_attr(test, schema(as = NewUser))]
 struct CreateUserRequest {
-    #[schema(example = "ada")]
+    #[cfg_attr(test, schema(example = "ada"))]
     username: String,
-    #[schema(min_length = 8, max_length = 256)]
+    #[cfg_attr(test, schema(min_length = 8, max_length = 256))]
     password: Option<String>,
-    #[schema(value_type = Option<Permissions>)]
+    #[cfg_attr(test, schema(value_type = Option<Permissions>))]
     permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = NewKey)]
+#[cfg_attr(test, schema(as = NewKey))]
 pub(crate) struct CreateKeyRequest {
-    #[schema(example = "shop")]
+    #[cfg_attr(test, schema(example = "shop"))]
     id: String,
-    #[schema(value_type = Permissions)]
+    #[cfg_attr(test, schema(value_type = Permissions))]
     permissions: Vec<PermissionGrant>,
     limits: Option<AccountLimits>,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct AccountUpdate {
     /// Only for a user.
-    #[schema(min_length = 8, max_length = 256)]
+    #[cfg_attr(test, schema(min_length = 8, max_length = 256))]
     password: Option<String>,
-    #[schema(value_type = Option<Permissions>)]
+    #[cfg_attr(test, schema(value_type = Option<Permissions>))]
     permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
     /// Revokes a user's sessions, tokens and links, or rotates a key's secret.
@@ -61,15 +64,17 @@ struct AccountUpdate {
     renew: bool,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = NewLink)]
+#[cfg_attr(test, schema(as = NewLink))]
 pub(crate) struct CreateLoginLinkRequest {
     /// The user. The default is the current user.
     username: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct LoginLink {
     link: String,
     /// The lifetime of the link, in seconds.
@@ -77,13 +82,14 @@ pub(crate) struct LoginLink {
 }
 
 /// A user or a key.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Account)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Account))]
 pub(crate) struct AccountResponse {
     name: String,
-    #[schema(inline)]
+    #[cfg_attr(test, schema(inline))]
     kind: AccountKind,
-    #[schema(value_type = Permissions)]
+    #[cfg_attr(test, schema(value_type = Permissions))]
     permissions: Vec<PermissionGrant>,
     limits: AccountLimits,
     has_password: bool,
@@ -103,9 +109,9 @@ pub(crate) struct AccountResponse {
 /// Creates a user.
 ///
 /// Without permissions, the user gets the role `viewer`. Without a password, the user logs in with links.
-#[utoipa::path(post, path = "/auth/register", request_body = CreateUserRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/auth/register", request_body = CreateUserRequest,
     responses((status = 201, description = "The user", body = AccountResponse),
-        (status = 409, description = "The name is taken, or no account can be created now")))]
+        (status = 409, description = "The name is taken, or no account can be created now"))))]
 pub(crate) async fn register(
     AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
@@ -121,9 +127,9 @@ pub(crate) async fn register(
 }
 
 /// Creates a key.
-#[utoipa::path(post, path = "/auth/keys", request_body = CreateKeyRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/auth/keys", request_body = CreateKeyRequest,
     responses((status = 201, description = "The key, with its secret", body = AccountResponse),
-        (status = 409, description = "The name is taken, or no account can be created now")))]
+        (status = 409, description = "The name is taken, or no account can be created now"))))]
 pub(crate) async fn create_key(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(CreateKeyRequest { id, permissions, limits }): JsonBody<CreateKeyRequest>,
@@ -135,8 +141,8 @@ pub(crate) async fn create_key(
 }
 
 /// Lists the users that the current account manages.
-#[utoipa::path(get, path = "/auth/users",
-    responses((status = 200, description = "The users, ordered by name", body = Vec<AccountResponse>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/auth/users",
+    responses((status = 200, description = "The users, ordered by name", body = Vec<AccountResponse>))))]
 pub(crate) async fn list_users(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Vec<AccountResponse>>, Problem> {
@@ -144,8 +150,8 @@ pub(crate) async fn list_users(
 }
 
 /// Lists the keys that the current account manages, without their secrets.
-#[utoipa::path(get, path = "/auth/keys",
-    responses((status = 200, description = "The keys, ordered by id", body = Vec<AccountResponse>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/auth/keys",
+    responses((status = 200, description = "The keys, ordered by id", body = Vec<AccountResponse>))))]
 pub(crate) async fn list_keys(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Vec<AccountResponse>>, Problem> {
@@ -160,9 +166,9 @@ async fn list(
 }
 
 /// Shows a key with its secret. The audit log records this.
-#[utoipa::path(get, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
+#[cfg_attr(test, utoipa::path(get, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
     responses((status = 200, description = "The key, with its secret", body = AccountResponse),
-        (status = 409, description = "The secret cannot be shown")))]
+        (status = 409, description = "The secret cannot be shown"))))]
 pub(crate) async fn reveal_key(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
@@ -172,10 +178,10 @@ pub(crate) async fn reveal_key(
 }
 
 /// Changes a user.
-#[utoipa::path(patch, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
+#[cfg_attr(test, utoipa::path(patch, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
     request_body = AccountUpdate,
     responses((status = 200, description = "The user", body = AccountResponse),
-        (status = 409, description = "The account cannot be changed in this way, or not now")))]
+        (status = 409, description = "The account cannot be changed in this way, or not now"))))]
 pub(crate) async fn edit_user(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(name): Path<String>,
@@ -186,10 +192,10 @@ pub(crate) async fn edit_user(
 }
 
 /// Changes a key.
-#[utoipa::path(patch, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
+#[cfg_attr(test, utoipa::path(patch, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
     request_body = AccountUpdate,
     responses((status = 200, description = "The key, with its secret if it was rotated", body = AccountResponse),
-        (status = 409, description = "The account cannot be changed in this way, or not now")))]
+        (status = 409, description = "The account cannot be changed in this way, or not now"))))]
 pub(crate) async fn edit_key(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
@@ -218,9 +224,9 @@ async fn edit(
 }
 
 /// Deletes a user.
-#[utoipa::path(delete, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
+#[cfg_attr(test, utoipa::path(delete, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The account cannot be deleted")))]
+        (status = 409, description = "The account cannot be deleted"))))]
 pub(crate) async fn delete_user(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(name): Path<String>,
@@ -230,9 +236,9 @@ pub(crate) async fn delete_user(
 }
 
 /// Deletes a key.
-#[utoipa::path(delete, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
+#[cfg_attr(test, utoipa::path(delete, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The account cannot be deleted")))]
+        (status = 409, description = "The account cannot be deleted"))))]
 pub(crate) async fn delete_key(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
@@ -242,10 +248,10 @@ pub(crate) async fn delete_key(
 }
 
 /// Creates a single-use login link that expires after an hour.
-#[utoipa::path(post, path = "/auth/links", request_body = CreateLoginLinkRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/auth/links", request_body = CreateLoginLinkRequest,
     responses((status = 200, description = "The link", body = LoginLink),
         (status = 404, description = "There is no such user"),
-        (status = 409, description = "The link cannot be created")))]
+        (status = 409, description = "The link cannot be created"))))]
 pub(crate) async fn link(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,

@@ -7,24 +7,25 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::uri::Authority;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::body::JsonBody;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewJoinToken {
     /// The name of the host.
-    #[schema(example = "web2")]
+    #[cfg_attr(test, schema(example = "web2"))]
     host: String,
     /// The addresses at which the host reaches the brokers: `host:port`, separated by commas.
-    #[schema(example = "192.168.1.10:7000")]
+    #[cfg_attr(test, schema(example = "192.168.1.10:7000"))]
     brokers: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct JoinTokenResponse {
     /// The value for `aklight producer --join`. It is a secret until it is used.
     token: String,
@@ -36,9 +37,9 @@ pub(crate) struct JoinTokenResponse {
 ///
 /// The key has the name of the host, and is created unless it exists. Using the token makes an earlier secret of that
 /// key invalid. Deleting the key revokes the token.
-#[utoipa::path(post, path = "/auth/join-tokens", request_body = NewJoinToken,
+#[cfg_attr(test, utoipa::path(post, path = "/auth/join-tokens", request_body = NewJoinToken,
     responses((status = 200, description = "The token", body = JoinTokenResponse),
-        (status = 409, description = "Another account has this name, or authentication is off")))]
+        (status = 409, description = "Another account has this name, or authentication is off"))))]
 pub(crate) async fn create(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,

@@ -10,7 +10,6 @@ use axum::extract::{ConnectInfo, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::{Token, token_for};
 use crate::SharedState;
@@ -19,7 +18,8 @@ use crate::credential::{session_header, set_cookie};
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct LoginRequest {
     username: String,
@@ -29,25 +29,27 @@ struct LoginRequest {
     session: bool,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct LinkLoginRequest {
     /// The part of the link after `#login=`.
     token: String,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct ChangePasswordRequest {
     username: String,
     password: String,
-    #[schema(min_length = 8, max_length = 256)]
+    #[cfg_attr(test, schema(min_length = 8, max_length = 256))]
     new_password: String,
 }
 
 /// Logs a user in with a password.
-#[utoipa::path(post, path = "/auth/login", request_body = LoginRequest,
-    responses((status = 200, description = "A token. With `session`, also the cookie", body = Token)))]
+#[cfg_attr(test, utoipa::path(post, path = "/auth/login", request_body = LoginRequest,
+    responses((status = 200, description = "A token. With `session`, also the cookie", body = Token))))]
 pub(crate) async fn password_login(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
@@ -80,8 +82,8 @@ fn with_session(
 }
 
 /// Redeems a login link.
-#[utoipa::path(post, path = "/auth/link", request_body = LinkLoginRequest,
-    responses((status = 200, description = "A token, and the cookie of a new session", body = Token)))]
+#[cfg_attr(test, utoipa::path(post, path = "/auth/link", request_body = LinkLoginRequest,
+    responses((status = 200, description = "A token, and the cookie of a new session", body = Token))))]
 pub(crate) async fn link_login(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
@@ -95,9 +97,9 @@ pub(crate) async fn link_login(
 }
 
 /// Changes a user's own password, and revokes the user's sessions and tokens.
-#[utoipa::path(post, path = "/auth/password", request_body = ChangePasswordRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/auth/password", request_body = ChangePasswordRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The account cannot be changed in this way, or not now")))]
+        (status = 409, description = "The account cannot be changed in this way, or not now"))))]
 pub(crate) async fn change_password(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,

@@ -19,12 +19,12 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::SharedState;
 
 /// An access token, in the form of RFC 6749, section 5.1.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Token {
     /// A JWT.
     access_token: String,
@@ -45,15 +45,15 @@ fn token_for(principal: &Principal) -> Result<Json<Token>, AuthError> {
 /// Returns the public keys that verify access tokens.
 ///
 /// The algorithm is EdDSA. `iss` and `aud` of a token are `aklight`.
-#[utoipa::path(get, path = "/.well-known/jwks.json",
-    responses((status = 200, description = "A JSON Web Key Set", body = Object)))]
+#[cfg_attr(test, utoipa::path(get, path = "/.well-known/jwks.json",
+    responses((status = 200, description = "A JSON Web Key Set", body = Object))))]
 pub(crate) async fn jwks(State(state): State<SharedState>) -> Response {
     Json(state.authenticator.secrets().jwks()).into_response()
 }
 
 /// Returns the cluster's CA certificates, one for each secret.
-#[utoipa::path(get, path = "/auth/ca.pem",
-    responses((status = 200, description = "PEM", body = String, content_type = "application/x-pem-file")))]
+#[cfg_attr(test, utoipa::path(get, path = "/auth/ca.pem",
+    responses((status = 200, description = "PEM", body = String, content_type = "application/x-pem-file"))))]
 pub(crate) async fn ca_certificates(State(state): State<SharedState>) -> Response {
     let pem = state.authenticator.secrets().ca_certificates_pem();
     ([(CONTENT_TYPE, "application/x-pem-file")], pem).into_response()

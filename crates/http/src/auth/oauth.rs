@@ -12,17 +12,18 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::{Token, token_for};
 use crate::SharedState;
 use crate::credential::Authorization;
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
+#[cfg(test)]
 use crate::schemas::TokenRequest;
 
 /// An error, as in RFC 6749, section 5.2.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct OAuthError {
     error: &'static str,
     error_description: String,
@@ -31,13 +32,13 @@ struct OAuthError {
 /// Exchanges a key for an access token (RFC 6749, client credentials).
 ///
 /// The key is sent as HTTP Basic, or in the form.
-#[utoipa::path(post, path = "/oauth/token",
+#[cfg_attr(test, utoipa::path(post, path = "/oauth/token",
     request_body(content = TokenRequest, content_type = "application/x-www-form-urlencoded"),
     responses((status = 200, description = "A token", body = Token),
         (status = 400, description = "The form is not valid", body = OAuthError),
         (status = 401, description = "The key is missing or not valid", body = OAuthError),
         (status = 429, description = "The key has reached a limit", body = OAuthError),
-        (status = 503, description = "Try again", body = OAuthError)))]
+        (status = 503, description = "Try again", body = OAuthError))))]
 pub(crate) async fn token(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,

@@ -6,18 +6,20 @@ use axum::extract::{ConnectInfo, Extension, Path, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::body::DoneResponse;
 use crate::credential::set_cookie;
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
-use crate::{AuthenticatedStore, SharedState, schemas};
+#[cfg(test)]
+use crate::schemas;
+use crate::{AuthenticatedStore, SharedState};
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct CurrentAccount {
     name: String,
-    #[schema(value_type = schemas::Permissions)]
+    #[cfg_attr(test, schema(value_type = schemas::Permissions))]
     permissions: Vec<PermissionGrant>,
     /// True for root, and when authentication is off.
     unlimited: bool,
@@ -30,8 +32,8 @@ pub(crate) struct CurrentAccount {
 }
 
 /// Returns the current account.
-#[utoipa::path(get, path = "/auth/me",
-    responses((status = 200, description = "The current account", body = CurrentAccount)))]
+#[cfg_attr(test, utoipa::path(get, path = "/auth/me",
+    responses((status = 200, description = "The current account", body = CurrentAccount))))]
 pub(crate) async fn me(
     State(state): State<SharedState>,
     Extension(principal): Extension<Principal>,
@@ -49,8 +51,8 @@ pub(crate) async fn me(
 }
 
 /// Ends the current session, and removes its cookie.
-#[utoipa::path(post, path = "/auth/logout",
-    responses((status = 200, description = "Done", body = DoneResponse)))]
+#[cfg_attr(test, utoipa::path(post, path = "/auth/logout",
+    responses((status = 200, description = "Done", body = DoneResponse))))]
 pub(crate) async fn log_out(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
@@ -66,8 +68,8 @@ pub(crate) async fn log_out(
 }
 
 /// Lists the current account's sessions. With the permission `admin #`, lists all sessions.
-#[utoipa::path(get, path = "/auth/sessions",
-    responses((status = 200, description = "The sessions, the oldest first", body = Vec<Session>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/auth/sessions",
+    responses((status = 200, description = "The sessions, the oldest first", body = Vec<Session>))))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Vec<Session>>, Problem> {
@@ -75,8 +77,8 @@ pub(crate) async fn list(
 }
 
 /// Ends a session.
-#[utoipa::path(delete, path = "/auth/sessions/{id}", params(("id" = String, Path)),
-    responses((status = 200, description = "Done", body = DoneResponse)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/auth/sessions/{id}", params(("id" = String, Path)),
+    responses((status = 200, description = "Done", body = DoneResponse))))]
 pub(crate) async fn end(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,

@@ -13,7 +13,6 @@ use axum::Json;
 use axum::extract::{Query, State};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use utoipa::IntoParams;
 
 use self::findings::{Diagnostics, examine, is_consumer_starting};
 use crate::api::latest::latest_json;
@@ -23,9 +22,10 @@ use crate::{AuthenticatedStore, SharedState};
 /// The age from which a transaction is reported, in milliseconds. Kafka Streams gives up after ten seconds by default.
 const LONG_TRANSACTION_MS: u64 = 10_000;
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct DiagnosticsQuery {
     /// The client's time in Unix milliseconds, to be compared with the broker's.
     client_ms: Option<u64>,
@@ -36,8 +36,8 @@ pub(crate) struct DiagnosticsQuery {
 /// Returns the findings of `aklight doctor`.
 ///
 /// Whether writes are accepted is checked only for this broker.
-#[utoipa::path(get, path = "/api/diagnostics", params(DiagnosticsQuery),
-    responses((status = 200, description = "The findings", body = DiagnosticsView)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/diagnostics", params(DiagnosticsQuery),
+    responses((status = 200, description = "The findings", body = DiagnosticsView))))]
 pub(crate) async fn handler(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,

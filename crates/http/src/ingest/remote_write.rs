@@ -70,11 +70,11 @@ struct RequestDecoder<'a, 'b> {
 ///
 /// The body is compressed with Snappy's block format. If some samples are rejected, the others are stored, and the
 /// response is 400 and names them.
-#[utoipa::path(post, path = "/api/v1/write",
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/write",
     request_body(content = String, content_type = "application/x-protobuf"),
     responses((status = 204, description = "All samples are stored"),
         (status = 413, description = "The request is too large"),
-        (status = 415, description = "The body is not remote write 1.0 or 2.0")))]
+        (status = 415, description = "The body is not remote write 1.0 or 2.0"))))]
 pub(crate) async fn write(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,

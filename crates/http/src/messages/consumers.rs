@@ -7,7 +7,6 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::content::parse_object;
 use super::times::{NumberOrText, StartTime};
@@ -15,24 +14,27 @@ use crate::AuthenticatedStore;
 use crate::body::DoneResponse;
 use crate::problem::Problem;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Consumers {
     consumers: Vec<ConsumerView>,
 }
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Path))]
 pub(crate) struct ConsumerPath {
     /// The id of the consumer, percent-encoded.
     id: String,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct ConsumerQuery {
     /// The kind, if several consumers have the id.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     kind: Option<ConsumerKind>,
     /// The account, if several MQTT consumers have the id.
     account: Option<String>,
@@ -48,8 +50,8 @@ fn selector(
 /// Lists native consumers, Kafka groups, MQTT sessions and shared subscriptions, with their lag.
 ///
 /// Only consumers that the account may use are listed. With the permission `read #`, all are.
-#[utoipa::path(get, path = "/messages/consumers",
-    responses((status = 200, description = "The consumers, ordered by kind, account and id", body = Consumers)))]
+#[cfg_attr(test, utoipa::path(get, path = "/messages/consumers",
+    responses((status = 200, description = "The consumers, ordered by kind, account and id", body = Consumers))))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Consumers>, Problem> {
@@ -59,9 +61,9 @@ pub(crate) async fn list(
 }
 
 /// Returns a consumer, with its position and lag in each partition.
-#[utoipa::path(get, path = "/messages/consumers/{id}", params(ConsumerPath, ConsumerQuery),
+#[cfg_attr(test, utoipa::path(get, path = "/messages/consumers/{id}", params(ConsumerPath, ConsumerQuery),
     responses((status = 200, description = "The consumer", body = ConsumerView),
-        (status = 404, description = "There is no such consumer")))]
+        (status = 404, description = "There is no such consumer"))))]
 pub(crate) async fn get(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(path): Path<ConsumerPath>,
@@ -73,11 +75,11 @@ pub(crate) async fn get(
 /// Moves the positions of a consumer backwards or forwards.
 ///
 /// Requires the permission `consumer ID`. An MQTT consumer can be reset by its own account and by administrators.
-#[utoipa::path(post, path = "/messages/consumers/{id}/reset", params(ConsumerPath, ConsumerQuery),
+#[cfg_attr(test, utoipa::path(post, path = "/messages/consumers/{id}/reset", params(ConsumerPath, ConsumerQuery),
     request_body = ConsumerReset,
     responses((status = 200, description = "The consumer with its new positions", body = ConsumerView),
         (status = 404, description = "There is no such consumer"),
-        (status = 409, description = "The consumer is connected")))]
+        (status = 409, description = "The consumer is connected"))))]
 pub(crate) async fn reset(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(path): Path<ConsumerPath>,
@@ -107,10 +109,10 @@ pub(crate) async fn reset(
 /// Deletes a consumer with its positions.
 ///
 /// Requires the same permission as a reset.
-#[utoipa::path(delete, path = "/messages/consumers/{id}", params(ConsumerPath, ConsumerQuery),
+#[cfg_attr(test, utoipa::path(delete, path = "/messages/consumers/{id}", params(ConsumerPath, ConsumerQuery),
     responses((status = 200, description = "Done", body = DoneResponse),
         (status = 404, description = "There is no such consumer"),
-        (status = 409, description = "The consumer is connected")))]
+        (status = 409, description = "The consumer is connected"))))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(path): Path<ConsumerPath>,
@@ -119,21 +121,22 @@ pub(crate) async fn delete(
     Ok(DoneResponse::json(store.delete_consumer(&selector(path, query)).await?))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct RewindRequest {
     /// `start`, a duration before now such as `2h`, a time such as `2026-12-24T18:00:00Z`, or Unix milliseconds.
-    #[schema(value_type = NumberOrText)]
+    #[cfg_attr(test, schema(value_type = NumberOrText))]
     to: StartTime,
 }
 
 /// Rewinds a native consumer, so that it receives the records since a given time again.
 ///
 /// Requires the permission `consumer ID`. Unlike a reset, it never moves an offset forward.
-#[utoipa::path(post, path = "/messages/consumers/{id}/rewind", request_body = RewindRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/messages/consumers/{id}/rewind", request_body = RewindRequest,
     params(ConsumerPath),
     responses((status = 200, description = "The consumer with its new offsets", body = ConsumerView),
-        (status = 409, description = "The consumer is connected")))]
+        (status = 409, description = "The consumer is connected"))))]
 pub(crate) async fn rewind(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(ConsumerPath { id }): Path<ConsumerPath>,

@@ -16,7 +16,6 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
 
 use crate::problem::Problem;
 
@@ -24,7 +23,8 @@ use crate::problem::Problem;
 const MESSAGES_MAX: usize = RECEIVE_MAX as usize;
 
 /// How the data of a message, its key or group, and the values of its headers or attributes are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Encoding {
     #[default]

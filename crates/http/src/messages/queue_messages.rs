@@ -21,7 +21,6 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::{IntoParams, ToSchema};
 
 use super::content::{Encoding, MessageContent, one_or_many, parse_object};
 use super::queues::QueuePath;
@@ -35,19 +34,20 @@ use crate::{AuthenticatedStore, SharedState, csrf};
 const ATTRIBUTES_MAX: usize = HEADERS_MAX - 10;
 
 /// A duration is a string such as `20s` or `500ms`, or a number of seconds.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewMessage {
     /// A string, or any other JSON, which is then stored as it was sent.
-    #[schema(value_type = Value, example = "resize 18.png")]
+    #[cfg_attr(test, schema(value_type = Value, example = "resize 18.png"))]
     data: Box<RawValue>,
     /// The messages of a group are delivered in order, one at a time.
     group: Option<String>,
     /// The duration before the message is delivered. It replaces the queue's delay.
-    #[schema(value_type = Option<NumberOrText>)]
+    #[cfg_attr(test, schema(value_type = Option<NumberOrText>))]
     delay: Option<DurationMillis>,
     /// The duration after which the message is deleted, unless it is in flight.
-    #[schema(value_type = Option<NumberOrText>)]
+    #[cfg_attr(test, schema(value_type = Option<NumberOrText>))]
     ttl: Option<DurationMillis>,
     /// The deduplication id. For five minutes, a duplicate is dropped and gets the id of the first message.
     dedup: Option<String>,
@@ -58,7 +58,8 @@ struct NewMessage {
     encoding: Encoding,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged)]
 #[expect(dead_code, reason = "only describes the body, which `one_or_many` reads")]
 enum NewMessages {
@@ -87,7 +88,8 @@ impl NewMessage {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct SendResponse {
     /// The id of each message, in the order of the request.
     ids: Vec<u64>,
@@ -96,9 +98,9 @@ pub(crate) struct SendResponse {
 /// Sends one message, or an array of them.
 ///
 /// The messages are stored atomically. The queue is created if it does not exist.
-#[utoipa::path(post, path = "/messages/messages/queue/{name}", params(QueuePath),
+#[cfg_attr(test, utoipa::path(post, path = "/messages/messages/queue/{name}", params(QueuePath),
     request_body = NewMessages,
-    responses((status = 200, description = "A majority of the brokers has the messages", body = SendResponse)))]
+    responses((status = 200, description = "A majority of the brokers has the messages", body = SendResponse))))]
 pub(crate) async fn send(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -113,37 +115,41 @@ pub(crate) async fn send(
     Ok(Json(SendResponse { ids: store.queue(name).send(&messages).await? }))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct ReceiveQuery {
     /// The maximum number of messages.
-    #[param(minimum = 1, maximum = 10_000, default = 1)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 10_000, default = 1))]
     max: Option<u32>,
     /// How long to wait for the first message, at most 5m. A bare number means seconds. The default is 0.
-    #[param(value_type = Option<String>, example = "500ms")]
+    #[cfg_attr(test, param(value_type = Option<String>, example = "500ms"))]
     wait: Option<DurationMillis>,
     /// The visibility timeout, at most 12h. The default is that of the queue.
-    #[param(value_type = Option<String>, example = "30s")]
+    #[cfg_attr(test, param(value_type = Option<String>, example = "30s"))]
     hold: Option<DurationMillis>,
     /// With `auto`, the messages are acknowledged before they are sent. They are lost if the response does not arrive.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     ack: Option<AckMode>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 enum AckMode {
     Auto,
     Manual,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ReceiveResponse {
     messages: Vec<ReceivedMessage>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ReceivedMessage {
     id: u64,
     /// Needed to acknowledge or nack the message, or to extend its visibility timeout.
@@ -184,10 +190,10 @@ impl From<DeliveredMessage<'_>> for ReceivedMessage {
 /// Receives the oldest ready messages.
 ///
 /// No other worker gets them until their visibility timeout has passed. A queue that does not exist counts as empty.
-#[utoipa::path(get, path = "/messages/messages/queue/{name}",
+#[cfg_attr(test, utoipa::path(get, path = "/messages/messages/queue/{name}",
     params(QueuePath, ReceiveQuery, ("X-AKLight-Take" = Option<String>, Header, nullable = false, example = "1",
         description = "Shows that a browser sends this request on purpose. Other programs do not need it")),
-    responses((status = 200, description = "The messages, or none if the wait timed out", body = ReceiveResponse)))]
+    responses((status = 200, description = "The messages, or none if the wait timed out", body = ReceiveResponse))))]
 pub(crate) async fn receive(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
@@ -223,14 +229,15 @@ pub(crate) async fn receive(
     Ok(([(CONTENT_TYPE, "application/json")], budget_permit.attach(json.into())).into_response())
 }
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Path))]
 pub(crate) struct ReceiptPath {
     /// The name of the queue.
-    #[param(value_type = String, example = "jobs")]
+    #[cfg_attr(test, param(value_type = String, example = "jobs"))]
     name: QueueName,
     /// The receipt of a message. `17-26.1` stands for the receipts `17.1` to `26.1`.
-    #[param(value_type = String, example = "17.1", pattern = "^[0-9]+(-[0-9]+)?\\.[0-9]+$")]
+    #[cfg_attr(test, param(value_type = String, example = "17.1", pattern = "^[0-9]+(-[0-9]+)?\\.[0-9]+$"))]
     receipt: Receipt,
 }
 
@@ -247,9 +254,9 @@ fn respond(applied: &[bool], receipt: Receipt, verb: &str) -> Result<Json<DoneRe
 }
 
 /// Acknowledges a message. The request is idempotent.
-#[utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/done", params(ReceiptPath),
+#[cfg_attr(test, utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/done", params(ReceiptPath),
     responses((status = 200, description = "The message has left the queue", body = DoneResponse),
-        (status = 409, description = "The receipt is not valid")))]
+        (status = 409, description = "The receipt is not valid"))))]
 pub(crate) async fn ack(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
@@ -257,11 +264,12 @@ pub(crate) async fn ack(
     respond(&store.queue(name).ack(&[receipt]).await?, receipt, "finished")
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NackRequest {
     /// The duration before the message is delivered again, such as `10s`. A number means seconds. The default is 0.
-    #[schema(value_type = Option<NumberOrText>)]
+    #[cfg_attr(test, schema(value_type = Option<NumberOrText>))]
     delay: Option<DurationMillis>,
     /// Why the attempt failed. A dead letter shows it.
     #[serde(default)]
@@ -274,10 +282,10 @@ struct NackRequest {
 pub(crate) struct NoQuery {}
 
 /// Nacks a message, which keeps its position in the queue. After its last attempt, it becomes a dead letter.
-#[utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/return", params(ReceiptPath),
+#[cfg_attr(test, utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/return", params(ReceiptPath),
     request_body = Option<NackRequest>,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The receipt is not valid any more")))]
+        (status = 409, description = "The receipt is not valid any more"))))]
 pub(crate) async fn nack(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
@@ -289,19 +297,20 @@ pub(crate) async fn nack(
     respond(&store.queue(name).nack(&[receipt], delay_ms, &reason).await?, receipt, "returned")
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct ExtendRequest {
     /// The new visibility timeout, from now, such as `5m`. A number means seconds. The default is that of the queue.
-    #[schema(value_type = Option<NumberOrText>)]
+    #[cfg_attr(test, schema(value_type = Option<NumberOrText>))]
     hold: Option<DurationMillis>,
 }
 
 /// Restarts the visibility timeout of a message, so that its worker has more time.
-#[utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/hold", params(ReceiptPath),
+#[cfg_attr(test, utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/hold", params(ReceiptPath),
     request_body = Option<ExtendRequest>,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The receipt is not valid any more")))]
+        (status = 409, description = "The receipt is not valid any more"))))]
 pub(crate) async fn extend(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,

@@ -11,44 +11,45 @@ use axum::body::Bytes;
 use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use serde::{Deserialize, Deserializer, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::content::{Encoding, parse_object};
 use crate::AuthenticatedStore;
 use crate::body::DoneResponse;
 use crate::problem::Problem;
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Path))]
 pub(crate) struct QueuePath {
     /// The name of the queue.
-    #[param(value_type = String, example = "jobs", pattern = "^[A-Za-z0-9_-][A-Za-z0-9_.-]{0,79}(\\.dead)?$")]
+    #[cfg_attr(test, param(value_type = String, example = "jobs", pattern = "^[A-Za-z0-9_-][A-Za-z0-9_.-]{0,79}(\\.dead)?$"))]
     pub(super) name: QueueName,
 }
 
 /// An omitted setting keeps its value. In a new queue it has its default.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct QueueChange {
     /// Needed to create a queue. A queue cannot be renamed.
-    #[schema(value_type = Option<String>, example = "jobs")]
+    #[cfg_attr(test, schema(value_type = Option<String>, example = "jobs"))]
     name: Option<QueueName>,
     /// The visibility timeout for workers that specify none. The default is 30000.
-    #[schema(maximum = 43_200_000)]
+    #[cfg_attr(test, schema(maximum = 43_200_000))]
     visibility_timeout_ms: Option<u32>,
     /// The delay of messages that specify none. The default is 0.
     delay_ms: Option<u32>,
     /// The time after which a message is deleted, unless it is in flight. The default is null: never.
     #[serde(default, deserialize_with = "deserialize_present")]
-    #[schema(value_type = Option<u64>, minimum = 1)]
+    #[cfg_attr(test, schema(value_type = Option<u64>, minimum = 1))]
     ttl_ms: Option<Option<u64>>,
     /// The number of attempts after which a message becomes a dead letter, or null for no limit. The default is 5.
     #[serde(default, deserialize_with = "deserialize_present")]
-    #[schema(value_type = Option<u32>, minimum = 1)]
+    #[cfg_attr(test, schema(value_type = Option<u32>, minimum = 1))]
     max_attempts: Option<Option<u32>>,
     /// The dead-letter queue. The default is null: the queue's name with `.dead`.
     #[serde(default, deserialize_with = "deserialize_present")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     dead_letter_queue: Option<Option<QueueName>>,
 }
 
@@ -73,28 +74,32 @@ impl QueueChange {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Queues {
     queues: Vec<QueueView>,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct RedriveRequest {
     /// The destination queue. By default, each message returns to its source queue.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     to: Option<QueueName>,
     /// The id of the only message to move. It may be in flight.
     id: Option<u64>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct RedriveResponse {
     /// The number of messages that have begun to move.
     moved: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PurgeResponse {
     /// A human-readable description of the change.
     done: String,
@@ -107,18 +112,20 @@ const PEEK_DEFAULT: usize = 20;
 const PEEK_MAX: usize = 100;
 const PEEK_BYTES_MAX: usize = 2 << 20;
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct PeekQuery {
     /// The lowest id to show.
     from: Option<u64>,
     /// The maximum number of messages.
-    #[param(minimum = 1, maximum = 100, default = 20)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 100, default = 20))]
     limit: Option<usize>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PeekedMessage {
     id: u64,
     /// How often this queue has delivered the message.
@@ -134,7 +141,8 @@ struct PeekedMessage {
     encoding: Encoding,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PeekedMessages {
     messages: Vec<PeekedMessage>,
     /// The value of `from` for the next page, if there is one.
@@ -148,8 +156,8 @@ async fn view_response(queue: &aklight_store::QueueHandle) -> Result<Json<QueueV
 }
 
 /// Lists the queues that the account may see.
-#[utoipa::path(get, path = "/messages/queues",
-    responses((status = 200, description = "The queues, ordered by name", body = Queues)))]
+#[cfg_attr(test, utoipa::path(get, path = "/messages/queues",
+    responses((status = 200, description = "The queues, ordered by name", body = Queues))))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Queues>, Problem> {
@@ -159,10 +167,10 @@ pub(crate) async fn list(
 /// Creates a queue.
 ///
 /// The first message also creates its queue, with the default settings.
-#[utoipa::path(post, path = "/messages/queues", request_body = QueueChange,
+#[cfg_attr(test, utoipa::path(post, path = "/messages/queues", request_body = QueueChange,
     responses((status = 201, description = "The new queue", body = QueueView),
         (status = 404, description = "The queue was deleted at once"),
-        (status = 409, description = "The queue exists")))]
+        (status = 409, description = "The queue exists"))))]
 pub(crate) async fn create(
     AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,
@@ -182,8 +190,8 @@ pub(crate) async fn create(
 }
 
 /// Shows the settings of a queue and its message counts.
-#[utoipa::path(get, path = "/messages/queues/{name}", params(QueuePath),
-    responses((status = 200, description = "The queue", body = QueueView)))]
+#[cfg_attr(test, utoipa::path(get, path = "/messages/queues/{name}", params(QueuePath),
+    responses((status = 200, description = "The queue", body = QueueView))))]
 pub(crate) async fn get(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -192,8 +200,8 @@ pub(crate) async fn get(
 }
 
 /// Changes the settings of a queue.
-#[utoipa::path(patch, path = "/messages/queues/{name}", params(QueuePath), request_body = QueueChange,
-    responses((status = 200, description = "The changed queue", body = QueueView)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/messages/queues/{name}", params(QueuePath), request_body = QueueChange,
+    responses((status = 200, description = "The changed queue", body = QueueView))))]
 pub(crate) async fn update(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -209,8 +217,8 @@ pub(crate) async fn update(
 }
 
 /// Deletes a queue with all its messages.
-#[utoipa::path(delete, path = "/messages/queues/{name}", params(QueuePath),
-    responses((status = 200, description = "Done", body = DoneResponse)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/messages/queues/{name}", params(QueuePath),
+    responses((status = 200, description = "Done", body = DoneResponse))))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -220,8 +228,8 @@ pub(crate) async fn delete(
 }
 
 /// Deletes all messages of a queue.
-#[utoipa::path(post, path = "/messages/queues/{name}/purge", params(QueuePath),
-    responses((status = 200, description = "Done", body = PurgeResponse)))]
+#[cfg_attr(test, utoipa::path(post, path = "/messages/queues/{name}/purge", params(QueuePath),
+    responses((status = 200, description = "Done", body = PurgeResponse))))]
 pub(crate) async fn purge(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -233,8 +241,8 @@ pub(crate) async fn purge(
 /// Shows the oldest messages of a queue, without receiving them.
 ///
 /// Requires the permission `work NAME` or `read $queue/NAME`.
-#[utoipa::path(get, path = "/messages/queues/{name}/messages", params(QueuePath, PeekQuery),
-    responses((status = 200, description = "The messages, ordered by id", body = PeekedMessages)))]
+#[cfg_attr(test, utoipa::path(get, path = "/messages/queues/{name}/messages", params(QueuePath, PeekQuery),
+    responses((status = 200, description = "The messages, ordered by id", body = PeekedMessages))))]
 pub(crate) async fn peek(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -274,9 +282,9 @@ pub(crate) async fn peek(
 }
 
 /// Moves the ready messages of a dead-letter queue, or one message, back to their source, or to another queue.
-#[utoipa::path(post, path = "/messages/queues/{name}/redrive", params(QueuePath),
+#[cfg_attr(test, utoipa::path(post, path = "/messages/queues/{name}/redrive", params(QueuePath),
     request_body = Option<RedriveRequest>,
-    responses((status = 200, description = "The messages are being moved", body = RedriveResponse)))]
+    responses((status = 200, description = "The messages are being moved", body = RedriveResponse))))]
 pub(crate) async fn redrive(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,

@@ -32,7 +32,6 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
-use utoipa::IntoParams;
 
 use super::events::{ID_PARTITIONS_MAX, OVERFLOW_ID, SseBuffer};
 use super::times::StartTime;
@@ -62,13 +61,14 @@ impl Default for SseState {
     }
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct StreamQuery {
     /// Begins at a time: `start`, a duration before now such as `2h`, a time such as `2026-12-24T18:00:00Z`, or Unix
     /// milliseconds.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     from: Option<StartTime>,
     /// Begins at this offset in every partition, or at those of a list such as `0:46,1:49`. A partition that the list
     /// does not name begins at its end if it belongs to the stream `default`, and otherwise at offset 0.
@@ -119,14 +119,14 @@ fn parse_start(
 /// By default, the stream begins with the next new record. An event without a name is a record, as JSON: `topic`,
 /// `partition`, `offset`, `time`, `key`, `data`, and sometimes `headers` and `encoding`. The other events are `hello`,
 /// `alive`, `gap` (records were deleted before they were sent) and `cut` (the stream ends).
-#[utoipa::path(get, path = "/messages/messages/topic/{name}",
+#[cfg_attr(test, utoipa::path(get, path = "/messages/messages/topic/{name}",
     params(
         ("name" = String, Path, example = "shop/+",
             description = "A topic or a pattern. `+` matches one level, and `#` (`%23`) all remaining levels"),
         ("Last-Event-ID" = Option<String>, Header, nullable = false,
             description = "Resumes after the event with this id"),
         StreamQuery),
-    responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
+    responses((status = 200, description = "Events", body = String, content_type = "text/event-stream"))))]
 pub(crate) async fn subscribe(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,

@@ -1,12 +1,12 @@
 //! Parses the durations and timestamps in requests. Each can be a string or, in JSON, a number.
 
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 /// The maximum length of a duration string, in bytes. Some longer strings make `humantime` overflow and panic.
 const DURATION_BYTES_MAX: usize = 20;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = "a duration or a time must be a number or a string")]
 pub(super) enum NumberOrText {
     Number(f64),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::Query;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::topics::parse_pattern;
 use crate::AuthenticatedStore;
@@ -14,9 +13,10 @@ use crate::problem::Problem;
 /// The maximum number of nodes in a response. A search finds the others.
 const NODES_MAX: usize = 500;
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct TreeQuery {
     /// The node whose children are listed, such as `shop/orders`. The default is the root.
     parent: Option<String>,
@@ -24,7 +24,8 @@ pub(crate) struct TreeQuery {
     search: Option<String>,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopicNode {
     /// The full name.
     name: String,
@@ -36,7 +37,8 @@ struct TopicNode {
     records: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct TopicNodes {
     nodes: Vec<TopicNode>,
     /// The number of further nodes.
@@ -44,8 +46,8 @@ pub(crate) struct TopicNodes {
 }
 
 /// Lists the children of a node in the tree of the topics that the account may read.
-#[utoipa::path(get, path = "/messages/tree", params(TreeQuery),
-    responses((status = 200, description = "The nodes, ordered by name", body = TopicNodes)))]
+#[cfg_attr(test, utoipa::path(get, path = "/messages/tree", params(TreeQuery),
+    responses((status = 200, description = "The nodes, ordered by name", body = TopicNodes))))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(TreeQuery { parent, search }): Query<TreeQuery>,

@@ -14,7 +14,6 @@ use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::{IntoParams, ToSchema};
 
 use super::content::{Encoding, MessageContent, one_or_many, parse_object};
 use crate::AuthenticatedStore;
@@ -24,11 +23,12 @@ use crate::problem::Problem;
 /// The maximum number of topics in a list. The response then has at most 16 MiB, like those of `/api`.
 const LISTED_MAX: usize = 30_000;
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Path))]
 pub(crate) struct TopicPath {
     /// The name of the topic: levels with `/` between them.
-    #[param(example = "shop/orders")]
+    #[cfg_attr(test, param(example = "shop/orders"))]
     name: String,
 }
 
@@ -46,23 +46,26 @@ pub(super) fn parse_pattern(text: &str) -> Result<Pattern, Problem> {
     Pattern::new(text).map_err(Problem::bad_request)
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct TopicsQuery {
     /// A pattern. `+` matches one level, and `#` all remaining levels.
-    #[param(default = "#")]
+    #[cfg_attr(test, param(default = "#"))]
     r#match: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Topics {
     topics: Vec<ListedTopic>,
     /// The number of topics that did not fit into the response. A narrower pattern shows them.
     omitted: usize,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ListedTopic {
     name: String,
     /// The number of records that the topic has.
@@ -70,8 +73,8 @@ pub(crate) struct ListedTopic {
 }
 
 /// Lists the topics that the account may read.
-#[utoipa::path(get, path = "/messages/topics", params(TopicsQuery),
-    responses((status = 200, description = "The topics, ordered by name", body = Topics)))]
+#[cfg_attr(test, utoipa::path(get, path = "/messages/topics", params(TopicsQuery),
+    responses((status = 200, description = "The topics, ordered by name", body = Topics))))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(params): Query<TopicsQuery>,
@@ -83,19 +86,20 @@ pub(crate) async fn list(
     Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), omitted }))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewTopic {
-    #[schema(example = "shop/orders")]
+    #[cfg_attr(test, schema(example = "shop/orders"))]
     name: String,
 }
 
 /// Creates a topic with a stream of its own.
 ///
 /// The stream has as many partitions as the stream `default`. The first record also creates its topic, but no stream.
-#[utoipa::path(post, path = "/messages/topics", request_body = NewTopic,
+#[cfg_attr(test, utoipa::path(post, path = "/messages/topics", request_body = NewTopic,
     responses((status = 201, description = "The new topic", body = ListedTopic),
-        (status = 409, description = "The topic exists, or its stream cannot be created")))]
+        (status = 409, description = "The topic exists, or its stream cannot be created"))))]
 pub(crate) async fn create(
     AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,
@@ -115,9 +119,9 @@ pub(crate) async fn create(
 ///
 /// If the topic has a stream of its own, that is deleted with its records. Records in other streams are not erased. The
 /// line protocol, `/api` and backups have them until retention removes them.
-#[utoipa::path(delete, path = "/messages/topics/{name}", params(TopicPath),
+#[cfg_attr(test, utoipa::path(delete, path = "/messages/topics/{name}", params(TopicPath),
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "A shared stream claims the topic by name, or the cluster has reached its limit of deleted topics")))]
+        (status = 409, description = "A shared stream claims the topic by name, or the cluster has reached its limit of deleted topics"))))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,
@@ -130,11 +134,12 @@ pub(crate) async fn delete(
     )))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewRecord {
     /// A string, or any other JSON, which is then stored as it was sent.
-    #[schema(value_type = Value, example = "order 17")]
+    #[cfg_attr(test, schema(value_type = Value, example = "order 17"))]
     data: Box<RawValue>,
     /// Records with the same key keep their order. The default is the name of the topic.
     key: Option<String>,
@@ -145,7 +150,8 @@ struct NewRecord {
     encoding: Encoding,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged)]
 #[expect(dead_code, reason = "only describes the body, which `one_or_many` reads")]
 enum NewRecords {
@@ -166,13 +172,15 @@ impl NewRecord {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PublishResponse {
     /// Where each record is stored, in the order of the request.
     records: Vec<RecordLocation>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RecordLocation {
     partition: u32,
     offset: u64,
@@ -181,10 +189,10 @@ struct RecordLocation {
 /// Publishes one record, or an array of them.
 ///
 /// After status 503, some of the records may be stored.
-#[utoipa::path(post, path = "/messages/messages/topic/{name}", params(TopicPath),
+#[cfg_attr(test, utoipa::path(post, path = "/messages/messages/topic/{name}", params(TopicPath),
     request_body = NewRecords,
     responses((status = 200, description = "A majority of the brokers has the records", body = PublishResponse),
-        (status = 409, description = "The cluster has too many topics")))]
+        (status = 409, description = "The cluster has too many topics"))))]
 pub(crate) async fn publish(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,

@@ -5,14 +5,14 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::content::parse_object;
 use crate::AuthenticatedStore;
 use crate::body::DoneResponse;
 use crate::problem::Problem;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct TransactionList {
     transactions: Vec<TransactionView>,
 }
@@ -20,8 +20,8 @@ pub(crate) struct TransactionList {
 /// Lists the transactions of Kafka producers that are not complete.
 ///
 /// Only those of the account itself are listed. With the permission `read #` or `admin #`, all are.
-#[utoipa::path(get, path = "/messages/transactions",
-    responses((status = 200, description = "The transactions, ordered by account and id", body = TransactionList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/messages/transactions",
+    responses((status = 200, description = "The transactions, ordered by account and id", body = TransactionList))))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<TransactionList>, Problem> {
@@ -33,10 +33,10 @@ pub(crate) async fn list(
 /// Aborts the open transaction of a transactional id, and fences its producer.
 ///
 /// Requires the permission `admin #`.
-#[utoipa::path(post, path = "/messages/transactions/abort", request_body = TransactionSelector,
+#[cfg_attr(test, utoipa::path(post, path = "/messages/transactions/abort", request_body = TransactionSelector,
     responses((status = 200, description = "The transaction is aborted", body = DoneResponse),
         (status = 404, description = "The id has no open transaction"),
-        (status = 409, description = "The transaction has been committed")))]
+        (status = 409, description = "The transaction has been committed"))))]
 pub(crate) async fn abort(
     AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,

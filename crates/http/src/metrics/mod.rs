@@ -95,8 +95,8 @@ impl MetricsState {
 ///
 /// The response has the broker's own metrics if the account has the permission `read #`. It also has the latest values
 /// of the containers that the account may read, under the names that `--metric-names` selects.
-#[utoipa::path(get, path = "/metrics",
-    responses((status = 200, description = "Prometheus text, version 0.0.4", body = String)))]
+#[cfg_attr(test, utoipa::path(get, path = "/metrics",
+    responses((status = 200, description = "Prometheus text, version 0.0.4", body = String))))]
 pub(super) async fn handler(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,

@@ -9,22 +9,22 @@
 macro_rules! endpoint {
     ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $respond:ident($data:ident) $(, $name:literal)?) => {
         $(#[$doc])*
-        #[utoipa::path(get, path = $path,
+        #[cfg_attr(test, utoipa::path(get, path = $path,
             params($fields $(, ($name = String, Path, description = "The name of a label", example = "job"))?),
             responses((status = 200, description = "The result", body = super::SuccessResponse),
                 (status = 400, description = "The request is not valid", body = super::ErrorResponse),
-                (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse)))]
+                (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse))))]
         pub(crate) async fn $get(request: super::PrometheusRequest) -> axum::response::Response {
             request.$respond($data).await
         }
 
         $(#[$doc])*
-        #[utoipa::path(post, path = $path,
+        #[cfg_attr(test, utoipa::path(post, path = $path,
             params($(($name = String, Path, description = "The name of a label", example = "job"))?),
             request_body(content = inline($fields), content_type = "application/x-www-form-urlencoded"),
             responses((status = 200, description = "The result", body = super::SuccessResponse),
                 (status = 400, description = "The request is not valid", body = super::ErrorResponse),
-                (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse)))]
+                (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse))))]
         pub(crate) async fn $post(request: super::PrometheusRequest) -> axum::response::Response {
             request.$respond($data).await
         }
@@ -49,7 +49,6 @@ use axum::response::{IntoResponse, Response};
 use params::QueryParams;
 use serde::Serialize;
 use serde_json::Value;
-use utoipa::ToSchema;
 
 use super::api::ReadContext;
 use super::problem::Problem;
@@ -66,26 +65,27 @@ const ERROR_CHARS_MAX: usize = 4096;
 type DataWriter<S> = fn(&S, &QueryParams, &mut Vec<u8>) -> Result<(), Error>;
 
 /// A response of the Prometheus API.
-#[derive(ToSchema)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[expect(dead_code, reason = "it describes JSON that is written by hand")]
-#[schema(as = Success)]
+#[cfg_attr(test, schema(as = Success))]
 struct SuccessResponse {
     /// Always `success`.
     status: String,
     /// As in Prometheus.
     data: Value,
     /// Reasons why the result is probably not what was intended.
-    #[schema(nullable = false)]
+    #[cfg_attr(test, schema(nullable = false))]
     warnings: Option<Vec<String>>,
     /// Less serious notes.
-    #[schema(nullable = false)]
+    #[cfg_attr(test, schema(nullable = false))]
     infos: Option<Vec<String>>,
 }
 
 /// An error of the Prometheus API.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
-#[schema(as = Failure)]
+#[cfg_attr(test, schema(as = Failure))]
 struct ErrorResponse {
     /// Always `error`.
     status: String,

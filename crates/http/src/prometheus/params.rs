@@ -1,7 +1,6 @@
 //! Reads the parameters of a request. The types below [`QueryParams`] describe them for OpenAPI.
 
 use aklight_promql::{Error, LOOKBACK_MS, Matcher, Query, duration_ms};
-use utoipa::{IntoParams, ToSchema};
 
 /// The maximum number of `match[]` parameters. The index is searched once for each.
 const SELECTORS_MAX: usize = 16;
@@ -83,8 +82,8 @@ fn parse_seconds(text: &str) -> Option<i64> {
 /// Defines a struct that only documents request parameters for OpenAPI. `QueryParams` does the actual parsing.
 macro_rules! openapi_params {
     ($name:ident { $($fields:tt)* }) => {
-        #[derive(IntoParams, ToSchema)]
-        #[into_params(parameter_in = Query)]
+        #[cfg_attr(test, derive(utoipa::IntoParams, utoipa::ToSchema))]
+        #[cfg_attr(test, into_params(parameter_in = Query))]
         #[expect(dead_code, reason = "it describes parameters that `QueryParams` reads")]
         pub(super) struct $name { $($fields)* }
     };
@@ -92,8 +91,8 @@ macro_rules! openapi_params {
 
 openapi_params!(InstantParams {
     /// PromQL.
-    #[param(example = "up")]
-    #[schema(example = "up")]
+    #[cfg_attr(test, param(example = "up"))]
+    #[cfg_attr(test, schema(example = "up"))]
     query: String,
     /// Unix seconds or RFC 3339. The default is now.
     time: Option<String>,
@@ -101,27 +100,27 @@ openapi_params!(InstantParams {
 
 openapi_params!(RangeParams {
     /// PromQL.
-    #[param(example = "up")]
-    #[schema(example = "up")]
+    #[cfg_attr(test, param(example = "up"))]
+    #[cfg_attr(test, schema(example = "up"))]
     query: String,
     /// Unix seconds or RFC 3339.
-    #[param(example = "1766750400")]
-    #[schema(example = "1766750400")]
+    #[cfg_attr(test, param(example = "1766750400"))]
+    #[cfg_attr(test, schema(example = "1766750400"))]
     start: String,
     /// Unix seconds or RFC 3339.
-    #[param(example = "1766754000")]
-    #[schema(example = "1766754000")]
+    #[cfg_attr(test, param(example = "1766754000"))]
+    #[cfg_attr(test, schema(example = "1766754000"))]
     end: String,
     /// Seconds, or a duration such as `5m`.
-    #[param(example = "60")]
-    #[schema(example = "60")]
+    #[cfg_attr(test, param(example = "60"))]
+    #[cfg_attr(test, schema(example = "60"))]
     step: String,
 });
 
 openapi_params!(SeriesParams {
     /// Only the series that match one of these selectors.
-    #[param(rename = "match[]", example = json!(["up"]))]
-    #[schema(rename = "match[]", example = json!(["up"]))]
+    #[cfg_attr(test, param(rename = "match[]", example = json!(["up"])))]
+    #[cfg_attr(test, schema(rename = "match[]", example = json!(["up"])))]
     selectors: Option<Vec<String>>,
     /// Only the series with a sample since this time, in Unix seconds or RFC 3339.
     start: Option<String>,
@@ -140,19 +139,19 @@ openapi_params!(MetadataParams {
 
 openapi_params!(RulesParams {
     /// `alert` or `record`.
-    #[param(pattern = "^(alert|record)$")]
-    #[schema(pattern = "^(alert|record)$")]
+    #[cfg_attr(test, param(pattern = "^(alert|record)$"))]
+    #[cfg_attr(test, schema(pattern = "^(alert|record)$"))]
     r#type: Option<String>,
     /// Only the rules with these names.
-    #[param(rename = "rule_name[]")]
-    #[schema(rename = "rule_name[]")]
+    #[cfg_attr(test, param(rename = "rule_name[]"))]
+    #[cfg_attr(test, schema(rename = "rule_name[]"))]
     names: Option<Vec<String>>,
     /// Only the groups with these names.
-    #[param(rename = "rule_group[]")]
-    #[schema(rename = "rule_group[]")]
+    #[cfg_attr(test, param(rename = "rule_group[]"))]
+    #[cfg_attr(test, schema(rename = "rule_group[]"))]
     groups: Option<Vec<String>>,
     /// Only the groups of these files.
-    #[param(rename = "file[]")]
-    #[schema(rename = "file[]")]
+    #[cfg_attr(test, param(rename = "file[]"))]
+    #[cfg_attr(test, schema(rename = "file[]"))]
     files: Option<Vec<String>>,
 });

@@ -27,8 +27,8 @@ endpoint!(
 );
 
 /// Returns the Prometheus version that this API is compatible with.
-#[utoipa::path(get, path = "/api/v1/status/buildinfo",
-    responses((status = 200, description = "The result", body = super::SuccessResponse)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/status/buildinfo",
+    responses((status = 200, description = "The result", body = super::SuccessResponse))))]
 pub(crate) async fn build_info() -> Json<serde_json::Value> {
     let revision = concat!("AKLight ", env!("CARGO_PKG_VERSION"));
     Json(json!({"status": "success", "data": {"version": COMPAT_VERSION, "revision": revision}}))

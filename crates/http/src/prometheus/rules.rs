@@ -33,9 +33,9 @@ endpoint!(
 );
 
 /// Returns the alerts that are pending or firing.
-#[utoipa::path(get, path = "/api/v1/alerts",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/alerts",
     responses((status = 200, description = "The result", body = super::SuccessResponse),
-        (status = 422, description = "There are too many alerts", body = super::ErrorResponse)))]
+        (status = 422, description = "There are too many alerts", body = super::ErrorResponse))))]
 pub(crate) async fn alerts(request: super::PrometheusRequest) -> axum::response::Response {
     request.respond_with_records(put_alerts).await
 }

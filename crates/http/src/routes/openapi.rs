@@ -1,16 +1,12 @@
-//! `GET /openapi.json`: describes all routes in OpenAPI 3.1.
+//! Generates `crates/http/openapi.json`, which describes all routes in OpenAPI 3.1.
 //!
 //! The description of a route has two sources. The `#[utoipa::path]` of its handler gives the summary, the parameters,
 //! the body and the handler's own responses. Its row in the route table gives the parts that many routes share: the
 //! credentials, the permission, and the common errors.
 //!
-//! The document is built for the first request, so a broker that never serves it spends no time or memory on it.
+//! The descriptions are compiled only for tests, because they would add megabytes of code to the program.
 //! `tests/e2e/test_openapi.py` checks that a broker responds as documented.
 
-use std::sync::LazyLock;
-
-use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
 use serde_json::{Value, json};
 use utoipa::PartialSchema;
 
@@ -47,12 +43,19 @@ const SECTIONS: [(&str, &[&str]); 8] = [
 ];
 const OTHER_SECTION: &str = "SQS and web UI";
 
-/// Returns the OpenAPI document.
-#[utoipa::path(get, path = "/openapi.json",
-    responses((status = 200, description = "An OpenAPI document", body = Object)))]
-pub(super) async fn handler() -> impl IntoResponse {
-    static DOCUMENT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
-    ([(CONTENT_TYPE, "application/json")], DOCUMENT.as_str())
+#[test]
+#[expect(clippy::disallowed_methods, reason = "writes to the source tree")]
+fn the_openapi_document_is_up_to_date() {
+    let generated = format!("{:#}\n", build_document());
+    if std::env::var_os("UPDATE_SNAPSHOTS").is_some() {
+        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"), generated)
+            .expect("it is written");
+    } else {
+        assert!(
+            generated == crate::assets::OPENAPI_DOCUMENT,
+            "run UPDATE_SNAPSHOTS=1 cargo test --workspace --lib openapi"
+        );
+    }
 }
 
 fn build_document() -> Value {
@@ -61,12 +64,12 @@ fn build_document() -> Value {
         let (method, path) = (route.method.to_lowercase(), route.path.replace("{*", "{"));
         let mut route_doc = json!((route.describe)());
         let mut operation = route_doc["paths"][&path][&method].take();
-        debug_assert!(operation.is_object(), "the handler of {method} {path} names another route");
+        assert!(operation.is_object(), "the handler of {method} {path} names another route");
         complete_operation(&mut operation, &route);
         paths[path][method] = operation;
         for (name, schema) in route_doc["components"]["schemas"].as_object().into_iter().flatten() {
             let existing = &mut schemas[name];
-            debug_assert!(existing.is_null() || existing == schema, "two schemas are named {name}");
+            assert!(existing.is_null() || existing == schema, "two schemas are named {name}");
             *existing = schema.clone();
         }
     }

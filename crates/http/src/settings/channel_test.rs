@@ -14,7 +14,6 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use utoipa::ToSchema;
 
 use crate::AuthenticatedStore;
 use crate::api::actions;
@@ -28,7 +27,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ChannelTest {
     /// The name of the channel.
@@ -36,7 +36,8 @@ pub(crate) struct ChannelTest {
 }
 
 /// The delivery of a test notification to one recipient.
-#[derive(Default, Serialize, Deserialize, ToSchema)]
+#[derive(Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
 struct TestDelivery {
     id: String,
@@ -50,7 +51,8 @@ struct TestDelivery {
     tested: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ChannelTestResponse {
     /// Whether every recipient's service has accepted the notification.
     is_success: bool,
@@ -85,10 +87,10 @@ async fn wait_until_applied(store: &StoreHandle, name: &str) -> Result<usize, Pr
 }
 
 /// Sends a test notification through a channel, and returns the result for each recipient.
-#[utoipa::path(post, path = "/api/alerts/test", request_body = ChannelTest,
+#[cfg_attr(test, utoipa::path(post, path = "/api/alerts/test", request_body = ChannelTest,
     responses((status = 200, description = "The results, which may be failures", body = ChannelTestResponse),
         (status = 404, description = "There is no such channel"),
-        (status = 409, description = "No running consumer uses the channel")))]
+        (status = 409, description = "No running consumer uses the channel"))))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(ChannelTest { channel }): JsonBody<ChannelTest>,

@@ -20,7 +20,6 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::api::actions;
 use crate::api::latest::latest_json;
@@ -31,38 +30,43 @@ use crate::{AuthenticatedStore, SharedState};
 /// The `source` of a rule that was added with the action `add_rule`.
 const ACTION_SOURCE: &str = "action";
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Path))]
 pub(crate) struct KindPath {
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     kind: SettingKind,
 }
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Path))]
 pub(crate) struct SettingPath {
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     kind: SettingKind,
     /// The name of the setting.
-    #[param(example = "phone")]
+    #[cfg_attr(test, param(example = "phone"))]
     name: String,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct ChangeQuery {
     /// The change is made only if the setting has this revision. 0 means that it must not be stored yet.
     revision: Option<u64>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Settings {
     settings: Vec<SettingView>,
 }
 
 /// The fields of a setting. A rule has the keys of a rules file except `name`, as `aklight rules defaults` explains them.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged)]
 #[expect(dead_code, reason = "only describes the body, which `validate` reads")]
 enum SettingFields {
@@ -70,7 +74,7 @@ enum SettingFields {
     Target(TargetSetting),
     Chart(ChartSetting),
     Retention(RetentionSetting),
-    #[schema(value_type = Object)]
+    #[cfg_attr(test, schema(value_type = Object))]
     Rule(Value),
 }
 
@@ -145,8 +149,8 @@ async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<Setti
 ///
 /// Channels and rules include those that running consumers have from their own files and variables. Listing channels
 /// needs the permission `admin #`, and the other kinds `read #`.
-#[utoipa::path(get, path = "/settings/{kind}", params(KindPath),
-    responses((status = 200, description = "The settings, ordered by name", body = Settings)))]
+#[cfg_attr(test, utoipa::path(get, path = "/settings/{kind}", params(KindPath),
+    responses((status = 200, description = "The settings, ordered by name", body = Settings))))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(KindPath { kind }): Path<KindPath>,
@@ -196,9 +200,9 @@ async fn remove_added_rule(
 ///
 /// A channel or a rule replaces one of the same name that a consumer has from elsewhere; `{"enabled": false}` turns a rule
 /// off. Rules and charts need the permissions `read #` and `write actions/alerts`, and the other kinds `admin #`.
-#[utoipa::path(put, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery), request_body = SettingFields,
+#[cfg_attr(test, utoipa::path(put, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery), request_body = SettingFields,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The revision differs, or a limit is reached")))]
+        (status = 409, description = "The revision differs, or a limit is reached"))))]
 pub(crate) async fn put(
     (State(state), AuthenticatedStore(store)): (State<SharedState>, AuthenticatedStore),
     Path(SettingPath { kind, name }): Path<SettingPath>,
@@ -234,9 +238,9 @@ pub(crate) async fn put(
 }
 
 /// Deletes a stored setting. A built-in rule or a flag that it has replaced applies again.
-#[utoipa::path(delete, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery),
+#[cfg_attr(test, utoipa::path(delete, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery),
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The revision differs")))]
+        (status = 409, description = "The revision differs"))))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(SettingPath { kind, name }): Path<SettingPath>,

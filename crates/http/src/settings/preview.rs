@@ -20,7 +20,6 @@ use axum::http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use crate::AuthenticatedStore;
 use crate::body::read_secret_json;
@@ -42,21 +41,23 @@ const READ_BYTES_MAX: usize = 64 << 20;
 
 const PERIODS_MAX: usize = 200;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct PreviewRequest {
     /// The rule, as for `PUT /settings/rules/{name}`.
-    #[schema(value_type = Object, example = json!({"match": "metrics/docker/+/cpu", "fire": "> 80", "for": "5m"}))]
+    #[cfg_attr(test, schema(value_type = Object, example = json!({"match": "metrics/docker/+/cpu", "fire": "> 80", "for": "5m"})))]
     rule: Map<String, Value>,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PreviewResponse {
     /// The week that was examined, in Unix milliseconds.
     from: u64,
     to: u64,
     /// The newest periods in which an alert would have been firing. Each has `topic`, `text`, `start_ms` and `end_ms`.
-    #[schema(value_type = Vec<Object>)]
+    #[cfg_attr(test, schema(value_type = Vec<Object>))]
     periods: Vec<FiringPeriod>,
     /// The number of all periods.
     total: usize,
@@ -69,9 +70,9 @@ pub(crate) struct PreviewResponse {
 /// Returns when a rule would have fired in the last week. Nothing is saved, and nobody is notified.
 ///
 /// The labels of containers, mutes and quiet hours are not considered.
-#[utoipa::path(post, path = "/api/alerts/preview", request_body = PreviewRequest,
+#[cfg_attr(test, utoipa::path(post, path = "/api/alerts/preview", request_body = PreviewRequest,
     responses((status = 200, description = "The periods", body = PreviewResponse),
-        (status = 409, description = "The rule needs too much memory or time")))]
+        (status = 409, description = "The rule needs too much memory or time"))))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,

@@ -59,7 +59,7 @@ pub(super) struct SqsState {
 /// Implements the Amazon SQS API for the AWS SDKs.
 ///
 /// The API reference of Amazon SQS describes the actions, and docs/guides/sqs.md lists the differences.
-#[utoipa::path(post, path = "/",
+#[cfg_attr(test, utoipa::path(post, path = "/",
     params(("X-Amz-Target" = String, Header, description = "The action. Without it, the request is a form and the response is XML", example = "AmazonSQS.ListQueues")),
     request_body(content = Object, content_type = "application/x-amz-json-1.0", description = "The action's parameters"),
     responses(
@@ -72,7 +72,7 @@ pub(super) struct SqsState {
             body = Object, content_type = "application/x-amz-json-1.0"),
         (status = 500, description = "Internal error or corrupt data", body = Object, content_type = "application/x-amz-json-1.0"),
         (status = 503, description = "The queue is full, or the request cannot be served now",
-            body = Object, content_type = "application/x-amz-json-1.0")))]
+            body = Object, content_type = "application/x-amz-json-1.0"))))]
 pub(super) async fn handler(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
@@ -139,12 +139,12 @@ pub(super) async fn handler(
 }
 
 /// Implements the Query protocol of Amazon SQS for the SDKs that send their requests to the URL of a queue.
-#[utoipa::path(post, path = "/123456789012/{queue}", params(("queue" = String, Path, example = "jobs")),
+#[cfg_attr(test, utoipa::path(post, path = "/123456789012/{queue}", params(("queue" = String, Path, example = "jobs")),
     request_body(content = String, content_type = "application/x-www-form-urlencoded", description = "The action and its parameters"),
     responses(
         (status = 200, description = "The action's result", body = String, content_type = "text/xml"),
         (status = 400, description = "The request is not valid, or its queue does not exist", body = String, content_type = "text/xml"),
-        (status = 403, description = "The key is wrong or lacks a permission", body = String, content_type = "text/xml")))]
+        (status = 403, description = "The key is wrong or lacks a permission", body = String, content_type = "text/xml"))))]
 pub(super) async fn queue_handler(
     state: State<SharedState>,
     conn: ConnectInfo<ConnectionContext>,

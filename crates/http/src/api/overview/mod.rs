@@ -15,7 +15,6 @@ use axum::extract::Query;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::{IntoParams, ToSchema};
 
 use self::status::{MonitoredEntity, StatusLevel};
 use super::ReadContext;
@@ -37,7 +36,8 @@ const ALERTS_MAX: usize = 50;
 /// The label that names a container's project in Docker Compose.
 const PROJECT: &str = "com.docker.compose.project";
 
-#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 enum ContainerOrder {
     Name,
@@ -64,9 +64,10 @@ impl ContainerOrder {
     }
 }
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct OverviewQuery {
     /// Only this host and its containers.
     host: Option<String>,
@@ -77,29 +78,31 @@ pub(crate) struct OverviewQuery {
     search: Option<String>,
     /// The order of the containers: by name, or the highest number or newest start first. The default is by level and
     /// project.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     sort: Option<ContainerOrder>,
     /// Reverses `sort`.
     reverse: Option<bool>,
     /// The maximum number of hosts.
-    #[param(maximum = 1000, default = 100)]
+    #[cfg_attr(test, param(maximum = 1000, default = 100))]
     hosts: Option<usize>,
     /// The maximum number of containers.
-    #[param(maximum = 1000, default = 100)]
+    #[cfg_attr(test, param(maximum = 1000, default = 100))]
     containers: Option<usize>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct EntityList {
     items: Vec<MonitoredEntity>,
     /// The number that match the search, by their level.
-    #[schema(value_type = BTreeMap<String, usize>)]
+    #[cfg_attr(test, schema(value_type = BTreeMap<String, usize>))]
     levels: BTreeMap<StatusLevel, usize>,
     /// The number before the search.
     total: usize,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Overview {
     /// The broker's time, in Unix milliseconds.
     now: u64,
@@ -108,8 +111,8 @@ struct Overview {
 }
 
 /// Returns the hosts and the containers with their status and their newest samples, those with problems first.
-#[utoipa::path(get, path = "/api/overview", params(OverviewQuery),
-    responses((status = 200, description = "The hosts and the containers", body = Overview)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/overview", params(OverviewQuery),
+    responses((status = 200, description = "The hosts and the containers", body = Overview))))]
 pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<OverviewQuery>,

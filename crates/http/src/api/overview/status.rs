@@ -3,7 +3,6 @@
 use aklight_app::format::format_duration;
 use serde::Serialize;
 use serde_json::{Map, Value};
-use utoipa::ToSchema;
 
 /// A source is stale after this many milliseconds without a sample, and not before `MISSED_SAMPLES_MAX` intervals.
 const STALE_AFTER_MS: u64 = 6_000;
@@ -13,7 +12,8 @@ const MISSED_SAMPLES_MAX: u64 = 3;
 const THROTTLED_PERCENT_MIN: f64 = 10.0;
 
 /// How much attention something needs. The most urgent level is the lowest.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub(super) enum StatusLevel {
     Critical,
@@ -26,7 +26,8 @@ pub(super) enum StatusLevel {
 }
 
 /// A host or a container.
-#[derive(Debug, Default, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct MonitoredEntity {
     /// The host, as a topic level.
     pub(super) host: String,
@@ -42,10 +43,10 @@ pub(super) struct MonitoredEntity {
     /// When a broker received the last sample, in Unix milliseconds.
     pub(super) last_seen: u64,
     /// The payloads of its firing alerts, the most severe first.
-    #[schema(value_type = Vec<Object>)]
+    #[cfg_attr(test, schema(value_type = Vec<Object>))]
     pub(super) alerts: Vec<Value>,
     /// The newest payload of each metric, with the time of its arrival in `time`. A container's description is `info`.
-    #[schema(value_type = Object)]
+    #[cfg_attr(test, schema(value_type = Object))]
     pub(super) metrics: Map<String, Value>,
     /// For a host: the number of its containers that run.
     pub(super) running: usize,

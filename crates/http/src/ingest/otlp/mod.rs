@@ -39,7 +39,7 @@ const PROTOBUF: &str = "application/x-protobuf";
 ///
 /// The body is an `ExportMetricsServiceRequest`, and may be compressed with gzip. If some points are rejected, the
 /// others are stored, and `partialSuccess` names them.
-#[utoipa::path(post, path = "/v1/metrics",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/metrics",
     request_body(content((Object = "application/json", example = json!({"resourceMetrics": []})),
         (String = "application/x-protobuf"))),
     responses(
@@ -48,7 +48,7 @@ const PROTOBUF: &str = "application/x-protobuf";
         (status = 400, description = "The request is not valid",
             content((Object = "application/json"), (String = "application/x-protobuf"))),
         (status = 413, description = "The request is too large",
-            content((Object = "application/json"), (String = "application/x-protobuf")))))]
+            content((Object = "application/json"), (String = "application/x-protobuf"))))))]
 pub(crate) async fn export(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
@@ -84,10 +84,10 @@ pub(crate) async fn export(
 /// Stores metrics that OpenTelemetry sends by OTLP/gRPC.
 ///
 /// The request needs HTTP/2. Errors are gRPC statuses.
-#[utoipa::path(post, path = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
+#[cfg_attr(test, utoipa::path(post, path = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
     request_body(content = String, content_type = "application/grpc"),
     responses((status = 200, description = "An `ExportMetricsServiceResponse`", body = String, content_type = "application/grpc"),
-        (status = 415, description = "The request is not gRPC")))]
+        (status = 415, description = "The request is not gRPC"))))]
 pub(crate) async fn export_grpc(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
