@@ -5,9 +5,12 @@
 //! removed. At the next start, the consumer continues at the offsets that the broker has stored.
 #![expect(clippy::disallowed_methods, reason = "the consumer's state file")]
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
 
 use super::ConsumerState;
 use super::encoding::{DecodeError, decode, encode};
@@ -75,9 +78,9 @@ pub(crate) fn write_companion(path: &Path, content: Option<&[u8]>) -> io::Result
 #[derive(Debug)]
 pub struct StateFile {
     path: PathBuf,
-    /// The lock, which is held until the process exits or is killed. A separate file is locked, because each
+    /// The lock, which is held until this value is dropped or the process ends. A separate file is locked, because each
     /// write replaces the state file with a new one.
-    _lock: File,
+    _lock: Flock<File>,
 }
 
 impl StateFile {
@@ -134,7 +137,7 @@ impl StateFile {
 }
 
 /// Locks the state of a consumer, because two consumers with the same id would overwrite each other's state file.
-fn lock(dir: &Path, consumer: &str) -> Result<File, StateFileError> {
+fn lock(dir: &Path, consumer: &str) -> Result<Flock<File>, StateFileError> {
     let path = dir.join(format!("{consumer}.lock"));
     let write_error = |source| StateFileError::Write { path: path.clone(), source };
     let file = OpenOptions::new()
@@ -143,12 +146,12 @@ fn lock(dir: &Path, consumer: &str) -> Result<File, StateFileError> {
         .write(true)
         .open(&path)
         .map_err(write_error)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
+    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(lock) => Ok(lock),
+        Err((_, Errno::EWOULDBLOCK)) => {
             Err(StateFileError::InUse { consumer: consumer.to_owned(), path })
         }
-        Err(TryLockError::Error(source)) => Err(write_error(source)),
+        Err((_, errno)) => Err(write_error(errno.into())),
     }
 }
 
@@ -173,6 +176,17 @@ mod tests {
             .expect("moved");
         let error = StateFile::open(&nested, "other", 6).expect_err("foreign");
         assert!(error.to_string().contains("--id consumer1"), "{error}");
+    }
+
+    /// A child that another thread is starting has a copy of every descriptor until it calls `exec`.
+    #[test]
+    fn the_lock_is_released_although_its_descriptor_has_a_copy() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let held = lock(dir.path(), "c").expect("locked");
+        let _inherited = held.try_clone().expect("a copy");
+
+        drop(held);
+        StateFile::open(dir.path(), "c", 1).expect("the lock is free");
     }
 
     #[test]

@@ -371,9 +371,10 @@ fn up_exits_with_the_reason_if_brokers_cannot_start() {
 
 #[test]
 fn a_port_in_use_is_reported_at_once() {
-    let port = free_ports(3);
-    for (port_in_use, broker) in [(port, "broker1"), (port + 71, "broker2"), (port + 92, "broker3")]
-    {
+    for (offset, broker) in [(0, "broker1"), (71, "broker2"), (92, "broker3")] {
+        // Each case has its own ports, because a child of another test may have inherited the previous listener.
+        let port = free_ports(3);
+        let port_in_use = port + offset;
         let _listener = std::net::TcpListener::bind(("127.0.0.1", port_in_use)).expect("bound");
         let text = error_of(&["up", "--port", &port.to_string(), "--dir", "/nonexistent"]);
         let parts = [&port_in_use.to_string(), broker, "--port"];

@@ -131,7 +131,12 @@ fn a_command_that_cannot_be_started_costs_one_attempt_at_most() {
     };
     fails("no-such-program", "is not in PATH");
     let script = broker.path("script");
-    fs::write(&script, "#!/no/such/shell\n").expect("written");
+    // If this process wrote the script, a child of another test could inherit the open file (ETXTBSY).
+    let written = Command::new("sh")
+        .args(["-c", "echo '#!/no/such/shell' > script"])
+        .current_dir(broker.dir.path())
+        .status();
+    assert!(written.expect("a shell").success());
     fails("./script", "chmod +x");
     assert_eq!(broker.queue_events().matches("\"take").count(), 0);
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).expect("changed");

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, posix_fadvise};
+use nix::fcntl::{FallocateFlags, Flock, FlockArg, PosixFadviseAdvice, posix_fadvise};
 use nix::unistd::{Whence, lseek};
 
 use super::{Disk, DiskFile, DiskLock};
@@ -88,25 +88,15 @@ impl Disk for RealDisk {
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-        match file.try_lock() {
-            Ok(()) => Ok(Box::new(RealLock(file))),
-            Err(fs::TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
-            Err(fs::TryLockError::Error(error)) => Err(error),
-        }
+        let lock =
+            Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| errno)?;
+        Ok(Box::new(lock))
     }
 }
 
-/// A lock on a file, which is released when this value is dropped or the process ends.
-struct RealLock(File);
-
-impl DiskLock for RealLock {}
-
-impl Drop for RealLock {
-    fn drop(&mut self) {
-        // Closing is not enough: a child that another thread is starting has a copy of the descriptor (flock(2)).
-        let _ = self.0.unlock();
-    }
-}
+// `Flock` unlocks when it is dropped. Closing is not enough: a child that another thread is starting has a copy of the
+// descriptor (flock(2)).
+impl DiskLock for Flock<File> {}
 
 struct RealFile(File);
 
@@ -162,9 +152,10 @@ mod tests {
     #[test]
     fn a_lock_is_released_although_its_descriptor_has_a_copy() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        let lock = RealLock(file.as_file().try_clone().expect("a copy"));
-        lock.0.lock().expect("locked");
-        assert!(RealDisk.lock(file.path()).is_err());
+        let copy = file.as_file().try_clone().expect("a copy");
+        let lock = Flock::lock(copy, FlockArg::LockExclusive).expect("locked");
+        let error = RealDisk.lock(file.path()).err().expect("it is locked");
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         drop(lock);
         assert!(RealDisk.lock(file.path()).is_ok());
     }
