@@ -47,11 +47,12 @@ fn a_directory_without_permission_is_named() {
     let file = dir.path().join("file");
     fs::write(&file, "not a directory").expect("written");
     assert_start_fails(&file.join("data"), &[], &["cannot be used as --data-dir"]);
+
+    let locked = dir.path().join("locked");
+    fs::create_dir(&locked).expect("made");
+    fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
     if nix::unistd::geteuid().is_root() {
         // Root may write to every directory, so the broker is run as another user.
-        let locked = dir.path().join("locked");
-        fs::create_dir(&locked).expect("made");
-        fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("set");
         // The program is copied, because it may be in a directory that only root can open, such as one
         // under /root. If this process wrote the copy, a child of another test could inherit the open file, and
@@ -65,6 +66,8 @@ fn a_directory_without_permission_is_named() {
         std::os::unix::process::CommandExt::uid(&mut as_nobody, 65534);
         as_nobody.stderr(Stdio::piped());
         RunningProcess::start(as_nobody).expect_failure(&["this user may write to"]);
+    } else {
+        assert_start_fails(&locked.join("data"), &[], &["this user may write to"]);
     }
 }
 
@@ -233,9 +236,10 @@ fn a_torn_tail_is_truncated_and_acknowledged_records_remain() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(mounted) = Tmpfs::mount(dir.path(), "16m") else { return };
+    let mounted = Tmpfs::mount(dir.path(), "16m");
     let broker = BrokerProcess::start(&dir.path().join("data"));
     let mut client = broker.connect();
     let payload = "x".repeat(100_000);

@@ -130,7 +130,9 @@ fn garbage_on_the_peer_port_leaves_the_cluster_healthy() {
     }
     for mut socket in connections {
         socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-        let _ = socket.read_to_end(&mut Vec::new());
+        if let Err(error) = socket.read_to_end(&mut Vec::new()) {
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "the broker closes it");
+        }
     }
     assert_healthy(&cluster);
 }

@@ -514,8 +514,7 @@ fn a_limit_that_is_reached_within_a_batch_is_named() {
 fn work_on_full_disks(brokers: u64) {
     let mut cluster = Cluster::planned(brokers, &TWO_SEGMENTS);
     let mount = |id| Tmpfs::mount(&cluster.data_dir(id), "16m");
-    let disks: Option<Vec<_>> = cluster.ids().into_iter().map(mount).collect();
-    let Some(disks) = disks else { return };
+    let disks: Vec<_> = cluster.ids().into_iter().map(mount).collect();
     cluster.start_all();
     let mut client = cluster.connect(1);
     expect_ok(&mut client, "REGISTER_PRODUCER|p");
@@ -551,11 +550,13 @@ fn work_on_full_disks(brokers: u64) {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn workers_continue_while_the_disk_is_full_and_senders_are_refused() {
     work_on_full_disks(1);
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn workers_continue_while_the_disks_of_all_brokers_are_full() {
     work_on_full_disks(3);
 }

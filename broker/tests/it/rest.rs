@@ -138,6 +138,7 @@ pub(crate) fn text(value: &Value) -> &str {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn the_curl_examples_of_the_documentation_work() {
     let (dir, broker, root) = start(&["--require-auth"]);
     let ada = json!({"username": "ada", "password": "correct horse", "rights": ["admin"]});

@@ -375,10 +375,11 @@ mod tests {
             ranges in prop::collection::vec((any::<prop::sample::Index>(), 1_usize..400_000), 1..20),
         ) {
             let (content, disk) = compressed_copy(&runs);
-            let Ok(opened) = disk.shared().open(&staged_path()).and_then(open) else {
+            let Ok(file) = disk.shared().open(&staged_path()) else {
                 // No compressed copy is made if it would save too little space. Such an input leaves nothing to check.
                 return Ok(());
             };
+            let opened = open(file).expect("opened");
             let on_disk = disk.contents(&staged_path()).map(|bytes| bytes.len() as u64);
             prop_assert_eq!(opened.compressed_bytes, on_disk);
             prop_assert_eq!(opened.file.size().expect("size"), content.len() as u64);

@@ -139,26 +139,27 @@ mod tests {
 
     use super::*;
 
-    /// Draws on the terminal and then panics. The test below runs this function in a process with
-    /// its own terminal.
+    /// The test runs itself in a process with its own terminal, where it draws and then panics.
     #[test]
-    #[ignore = "panics on purpose"]
-    fn panics() {
-        let mut screen = Screen::enter().expect("a terminal");
-        screen.draw(|frame| frame.render_widget("drawn", frame.area())).expect("drawn");
-        panic!("on purpose");
-    }
-
-    #[test]
+    #[allow(clippy::disallowed_methods, reason = "a test reads its own settings")]
     fn a_panic_restores_the_terminal_before_printing() {
+        const IS_CHILD: &str = "TEST_IS_CHILD";
+        if std::env::var_os(IS_CHILD).is_some() {
+            let mut screen = Screen::enter().expect("a terminal");
+            screen.draw(|frame| frame.render_widget("drawn", frame.area())).expect("drawn");
+            panic!("on purpose");
+        }
+
         let program = std::env::current_exe().expect("this test");
         let output = Command::new("script")
             .args(["-q", "-c"])
             .arg(format!(
-                "stty rows 30 cols 100; stty -g; {} --exact screen::tests::panics --ignored --nocapture; stty -g",
+                "stty rows 30 cols 100; stty -g; '{}' a_panic_restores_the_terminal --nocapture; stty -g",
                 program.display()
             ))
             .arg("/dev/null")
+            .env("SHELL", "/bin/sh")
+            .env(IS_CHILD, "1")
             .output()
             .expect("script is part of util-linux");
         let text = String::from_utf8_lossy(&output.stdout);

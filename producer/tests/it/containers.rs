@@ -1,12 +1,10 @@
-//! Tests with the containers of a real container engine. They are skipped, with the reason, if
-//! there is no engine or if it does not have the image for the containers.
+//! Tests with the containers of a real container engine.
 
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::support::{FakeBroker, ProducerProcess, dir_and_broker, wait_until};
 
@@ -16,15 +14,6 @@ fn docker(args: &[&str]) -> Result<String, String> {
     let output = Command::new("docker").args(args).output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-}
-
-/// Returns a directory and a broker. If no container can be created on this host, prints the reason and returns `None`.
-fn set_up() -> Option<(TempDir, FakeBroker)> {
-    if let Err(reason) = docker(&["image", "inspect", "--format", "{{.Id}}", IMAGE]) {
-        eprintln!("skipped: no engine with the image {IMAGE} here ({reason})");
-        return None;
-    }
-    Some(dir_and_broker())
 }
 
 /// A container, removed when dropped.
@@ -37,7 +26,7 @@ impl Container {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::SeqCst);
         let name = format!("akt-docker-{label}-{}-{number}", std::process::id());
-        let run_args = ["run", "--detach", "--name", &name];
+        let run_args = ["run", "--pull=never", "--detach", "--name", &name];
         let image_args = [IMAGE, "sh", "-c", command];
         docker(&[&run_args[..], flags, &image_args[..]].concat()).expect("a container");
         Self { name }
@@ -80,8 +69,9 @@ fn docker_stats(name: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn the_samples_of_a_busy_container_agree_with_docker_stats() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     let flags = ["--cpus=0.1", "--memory=64m", "--pids-limit=50", "--label=aklight.alert.cpu=> 9"];
     let busy = Container::run("busy", &flags, "while :; do :; done");
     let _producer = start_producer(&broker, dir.path());
@@ -113,8 +103,9 @@ fn the_samples_of_a_busy_container_agree_with_docker_stats() {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn an_oom_kill_is_reported_with_the_last_minute() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     let _producer = start_producer(&broker, dir.path());
     let flags = ["--memory=32m", "--memory-swap=32m"];
     let killed = Container::run("oom", &flags, "sleep 3.5; exec tail /dev/zero");
@@ -142,8 +133,9 @@ fn an_oom_kill_is_reported_with_the_last_minute() {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn a_removed_container_has_no_more_samples() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     let before = Container::run("before", &[], "sleep 600");
     let out = Container::run("out", &["--label=aklight.enable=false"], "sleep 600");
     let _producer = start_producer(&broker, dir.path());
@@ -168,8 +160,9 @@ fn a_removed_container_has_no_more_samples() {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn a_crash_looping_container_is_restarting_and_counted() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     let _producer = start_producer(&broker, dir.path());
     let failing = Container::run("failing", &["--restart=always"], "sleep 0.3; exit 3");
     let events = failing.topic("events", "");
@@ -184,8 +177,9 @@ fn a_crash_looping_container_is_restarting_and_counted() {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn a_container_that_crashes_at_once_has_its_output() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     let running = Container::run("running", &[], "sleep 600");
     let _producer = start_producer(&broker, dir.path());
     wait_for(&broker, &running.topic("metrics", "/state"), |_| true);
@@ -195,8 +189,9 @@ fn a_container_that_crashes_at_once_has_its_output() {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     let _producer = start_producer(&broker, dir.path());
     // The main process of a container ignores SIGTERM unless it handles the signal. So all these containers are ended
     // by SIGKILL, which gives exit code 137.
@@ -225,8 +220,9 @@ fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     // Each container fails once, when the file /fail appears. The first `seq` makes a restarted container print more
     // lines than an event has. The engine is still reading the lines of the second when the container exits.
     let run = |name, flags: &[&str], fail: &str| {
@@ -263,8 +259,9 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
 }
 
 #[test]
+#[ignore = "needs Docker and the image debian:bookworm-slim"]
 fn an_unhealthy_container_has_the_output_of_its_health_check() {
-    let Some((dir, broker)) = set_up() else { return };
+    let (dir, broker) = dir_and_broker();
     let check = "--health-cmd=echo connection refused; false";
     let flags = [check, "--health-interval=1s", "--health-retries=1"];
     let unhealthy = Container::run("unhealthy", &flags, "sleep 600");

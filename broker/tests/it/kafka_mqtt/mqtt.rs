@@ -169,9 +169,10 @@ fn a_retained_message_is_replaced_and_cleared_after_its_topic_was_claimed() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_retained_message_beyond_the_quota_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "64m") else { return };
+    let _mounted = Tmpfs::mount(dir.path(), "64m");
     let data = tempfile::tempdir_in(dir.path()).expect("a directory");
     let server = KafkaMqttBroker::start_in(data, &[]);
     let (mut writer, large) = (server.mqtt_client(ConnectOptions::default()), "x".repeat(500_000));

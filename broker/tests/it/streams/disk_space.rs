@@ -23,9 +23,10 @@ fn wait_for_ack(client: &mut LineClient, command: &str) {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(mounted) = Tmpfs::mount(dir.path(), "48m") else { return };
+    let mounted = Tmpfs::mount(dir.path(), "48m");
     let data = dir.path().join("data");
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
     let mut client = broker.connect();
@@ -58,9 +59,10 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn retained_messages_have_a_quota_that_clearing_frees() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "32m") else { return };
+    let _mounted = Tmpfs::mount(dir.path(), "32m");
     let data = dir.path().join("data");
     let picture = "x".repeat(500_000);
     let retain =
@@ -83,9 +85,10 @@ fn retained_messages_have_a_quota_that_clearing_frees() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_stream_without_limits_refuses_records_until_another_is_deleted() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "32m") else { return };
+    let _mounted = Tmpfs::mount(dir.path(), "32m");
     let data = dir.path().join("data");
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
     for name in ["archive", "ledger"] {
@@ -119,9 +122,10 @@ fn a_stream_without_limits_refuses_records_until_another_is_deleted() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "32m") else { return };
+    let _mounted = Tmpfs::mount(dir.path(), "32m");
     let data = dir.path().join("data");
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
     create(broker.http, "ledger", 1, json!({"retention_ms": 0}));

@@ -7,18 +7,14 @@ use std::process::Command;
 pub struct Tmpfs(PathBuf);
 
 impl Tmpfs {
-    /// Returns `None` unless the user is root. The container tests run as root.
-    pub fn mount(path: &Path, size: &str) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            eprintln!("not run: mounting a tmpfs needs root");
-            return None;
-        }
+    pub fn mount(path: &Path, size: &str) -> Self {
+        assert!(nix::unistd::geteuid().is_root(), "run this test as root: it mounts a tmpfs");
         std::fs::create_dir_all(path).expect("a directory");
         let size = format!("size={size}");
         let status =
             Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).status();
         assert!(status.expect("mount is there").success());
-        Some(Self(path.to_owned()))
+        Self(path.to_owned())
     }
 
     pub fn resize(&self, size: &str) {

@@ -80,11 +80,11 @@ fn a_file_overrides_the_default_and_a_flag_the_file() {
     assert_eq!((flags.port, flags.quiet, &*flags.brokers), (7002, false, "x"));
 }
 
-/// Runs an ignored test in another process, because all tests of a process share its environment.
+/// Runs a test in another process, because all tests of a process share its environment.
 fn run_with_env(test: &str, variables: &[(&str, &str)]) {
     let test_binary = env::current_exe().expect("this test");
     let run = std::process::Command::new(test_binary)
-        .args(["--exact", &format!("settings::tests::{test}"), "--ignored"])
+        .args(["--exact", &format!("settings::tests::{test}"), "--include-ignored"])
         .envs(variables.iter().copied())
         .output()
         .expect("ran");
@@ -94,12 +94,11 @@ fn run_with_env(test: &str, variables: &[(&str, &str)]) {
 
 #[test]
 fn a_variable_overrides_the_file_but_not_a_flag() {
-    run_with_env("in_an_environment_with_a_port", &[("AKLIGHT_TEST_SETTINGS_PORT", "7003")]);
-}
+    const VARIABLE: &str = "AKLIGHT_TEST_SETTINGS_PORT";
+    if env::var_os(VARIABLE).is_none() {
+        return run_with_env("a_variable_overrides_the_file_but_not_a_flag", &[(VARIABLE, "7003")]);
+    }
 
-#[test]
-#[ignore = "run by a_variable_overrides_the_file_but_not_a_flag with its own environment"]
-fn in_an_environment_with_a_port() {
     let file = "data-dir = '/d'\nport = 7001";
     assert_eq!(with_file(file, &[]).expect("parsed").port, 7003);
     assert_eq!(with_file(file, &["--port=7004"]).expect("parsed").port, 7004);

@@ -318,12 +318,12 @@ fn a_broker_of_another_cluster_gets_no_key() {
 }
 
 #[test]
+#[ignore = "needs a network address other than loopback"]
 fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     // Connecting a UDP socket sends nothing, but makes the kernel choose this host's outgoing IP address.
     let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-    let Ok(external) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else {
-        return eprintln!("skipped: this host has no address but loopback");
-    };
+    socket.connect("192.0.2.1:9").expect("this host has a default route");
+    let external = socket.local_addr().expect("an address");
     let dir = temp_dir();
     let spool = format!("--spool-dir={}", dir.path().display());
     // Returns the first bytes that a command sends.

@@ -439,7 +439,7 @@ fn a_server_of_another_protocol_is_recognized() {
     drive_until(&mut link, &mut events, |events, _| !events.is_empty());
     let ProducerEvent::Disconnected { reason, .. } = &events[0] else { panic!("{events:?}") };
     assert!(reason.contains("not a line of the AKLight protocol"), "{reason}");
-    drop(server.join());
+    server.join().expect("the server responded");
 }
 
 /// The broker rejects the sequence number 0 with the code that otherwise means "already stored".
