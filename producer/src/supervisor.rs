@@ -52,6 +52,7 @@ use crate::ticker::{Ticker, round_up_to_ticks};
 /// The minimum time between two starts of one collector process. It is less than a second, because a collector that has
 /// died must be replaced within a second.
 const RESTART_DELAY_US: u64 = 800_000;
+const _: () = assert!(RESTART_DELAY_US < 1_000_000);
 
 /// How long the producer tries to send the last samples to a broker at shutdown. The time is well below the
 /// ten seconds after which `docker stop` kills a process.

@@ -582,7 +582,7 @@ async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
 #[tokio::test]
 async fn a_connection_that_never_sends_is_closed_and_an_idle_one_is_not() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let broker = TestServer::spawn(listener, Duration::from_millis(300));
+    let broker = TestServer::spawn(listener, Duration::from_secs(2));
     let (address, peer) = (broker.address, broker.peer());
     let (sender, messages) = channel();
     let mut idle = open(&GrpcTransport::default(), &peer, messages).await;

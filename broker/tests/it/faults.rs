@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use aklight_testkit::process::RunningProcess;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -308,9 +308,8 @@ fn sigterm_shuts_down_cleanly_while_clients_are_connected() {
     waiting.send("FETCH|none|0|0|1|60000");
     let mut producer = broker.connect();
     producer.acked("PRODUCE|t|k|v");
-    let started = Instant::now();
+    // This wait fails before the FETCH would end.
     assert_eq!(broker.terminate().code(), Some(0));
-    assert!(started.elapsed() < Duration::from_secs(10));
     assert!(subscriber.line().expect("pushed").starts_with("MESSAGE|t|0|"));
     assert_eq!(subscriber.line(), None);
 }

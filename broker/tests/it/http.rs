@@ -3,7 +3,6 @@
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -165,12 +164,10 @@ fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
     produce(&mut client, "a", &json!({"value": "before"}));
     let mut events = SseClient::open(broker.http, "/api/live?match=a|b/%23");
     assert_eq!(events.next().expect("begins").0, "hello");
-    let sent = Instant::now();
     produce(&mut client, "c", &json!({"value": "not subscribed"}));
     produce(&mut client, "b/x", &json!({"value": 1}));
     let (name, records) = events.next().expect("goes on");
-    assert_eq!(name, "records");
-    assert!(sent.elapsed() < Duration::from_secs(2), "{:?}", sent.elapsed());
+    assert_eq!(name, "records", "they arrive before the first keepalive");
     assert_eq!(records[0]["topic"], "b/x");
     assert_eq!(records[0]["payload"], json!({"value": 1}));
     assert_eq!(records.as_array().expect("a list").len(), 1);

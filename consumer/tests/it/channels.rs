@@ -16,7 +16,7 @@ use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 use crate::support::mail::{MailServer, MailServerConfig};
 use crate::support::sender::{
     LONG_TIMEOUT, build_notifiers, dead_letter, failure_reason, fast_policy, respond_first,
-    send_all,
+    send_all, timeout_policy,
 };
 
 const DELIVERED: DeliveryEvent = DeliveryEvent::Delivered { id: 7, confirmed: true };
@@ -180,9 +180,13 @@ async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_n
 
 #[tokio::test]
 async fn a_timeout_or_a_crash_resends_with_the_same_key() {
-    let slow = ResponseTemplate::new(200).set_delay(Duration::from_secs(3));
+    let slow = ResponseTemplate::new(200).set_delay(LONG_TIMEOUT);
     let server = webhook_server(vec![slow]).await;
-    let events = send_webhook(&server).await;
+    let mut args = ChannelArgs::default();
+    args.webhook.webhook_url = server.uri().parse().ok();
+    let notifier = build_notifiers(&args, &timeout_policy()).remove(0);
+
+    let events = send(notifier, new_notification(7, webhook_destination()), false).await;
     assert_eq!(events, [DELIVERED]);
     send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), true).await;
     let requests = received_requests(&server).await;

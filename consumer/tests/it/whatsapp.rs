@@ -12,15 +12,15 @@ use wiremock::matchers::{method, path, path_regex, query_param};
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
 use crate::support::sender::{
-    build_notifiers, dead_letter, failure_reason, fast_policy, respond_first, send_all,
+    LONG_TIMEOUT, build_notifiers, dead_letter, failure_reason, fast_policy, respond_first,
+    send_all, timeout_policy,
 };
 use crate::support::twilio::{MESSAGES, form};
 
 const ANNA: &str = "whatsapp:+34600000089";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn test_policy() -> RetryPolicy {
-    RetryPolicy { request_timeout: REQUEST_TIMEOUT, breaker_failures: 3, ..fast_policy() }
+    RetryPolicy { breaker_failures: 3, ..fast_policy() }
 }
 
 fn settings(base_url: &str, content_sid: Option<&str>) -> ChannelArgs {
@@ -228,7 +228,7 @@ async fn an_accepted_but_undelivered_message_is_resent_as_a_template() {
 
 #[tokio::test]
 async fn after_a_timeout_an_accepted_message_is_not_resent() {
-    let server = twilio(vec![accepted().set_delay(REQUEST_TIMEOUT * 3)]).await;
+    let server = twilio(vec![accepted().set_delay(LONG_TIMEOUT)]).await;
     let found = json!({"messages": [
         {"sid": "SM8", "status": "sent", "error_code": null, "body": "other [c1-77 2026-11-21T02:52:12Z]"},
         {"sid": "SM9", "status": "sent", "error_code": null, "body": "x\n[c1-7 2026-11-21T02:52:12Z]"},
@@ -242,15 +242,19 @@ async fn after_a_timeout_an_accepted_message_is_not_resent() {
         .with_priority(1)
         .mount(&server)
         .await;
-    let events = send_one(&server, 7).await;
+    let events =
+        send(settings(&server.uri(), None), timeout_policy(), vec![new_notification(7)], false)
+            .await;
     assert_eq!(events, delivered_events("SM9", 7));
     assert_eq!(posts(&server).await.len(), 1);
 }
 
 #[tokio::test]
 async fn after_a_timeout_a_lost_message_is_resent() {
-    let server = twilio(vec![accepted().set_delay(REQUEST_TIMEOUT * 3)]).await;
-    let events = send_one(&server, 7).await;
+    let server = twilio(vec![accepted().set_delay(LONG_TIMEOUT)]).await;
+    let events =
+        send(settings(&server.uri(), None), timeout_policy(), vec![new_notification(7)], false)
+            .await;
     assert_eq!(events, delivered_events("SM1", 7));
     assert_eq!(lookups(&server).await.len(), 1);
     assert_eq!(posts(&server).await.len(), 2);

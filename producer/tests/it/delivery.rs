@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use aklight_producer::record::OutgoingRecord;
 use aklight_producer::spool::Spool;
+use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::Signal;
+use nix::sys::time::TimeValLike;
 
 use crate::support::{FakeBroker, ProducerProcess, StoredRecord, dir_and_broker, wait_until};
 
@@ -35,6 +37,21 @@ fn wait_for_each(broker: &FakeBroker, count: usize) {
 fn wait_for_after(broker: &FakeBroker, ts: u64) {
     for metric in METRICS {
         wait_until(metric, || broker.records_of(metric).pop().filter(|last| last.ts() > ts));
+    }
+}
+
+/// Waits until the spool has gained `count` samples of each metric.
+fn wait_for_spooled(dir: &Path, count: usize) {
+    let spooled = |metric: &str| -> usize {
+        // In a segment, the length of the key follows the topic. Its first byte is 0.
+        let topic = format!("metrics/docker/p1/{metric}\0");
+        let files = std::fs::read_dir(dir).expect("listed").flatten();
+        let segments = files.filter_map(|file| std::fs::read(file.path()).ok());
+        segments.map(|bytes| String::from_utf8_lossy(&bytes).matches(&topic).count()).sum()
+    };
+
+    for (metric, before) in METRICS.into_iter().zip(METRICS.map(spooled)) {
+        wait_until("samples are spooled", || spooled(metric) >= before + count);
     }
 }
 
@@ -136,21 +153,24 @@ fn a_busy_cpu_is_measured() {
     let (dir, broker) = dir_and_broker();
     let _producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 1);
-    let from = now_ms();
-    let busy = Instant::now();
-    while busy.elapsed() < Duration::from_secs(1) {
+
+    // The test counts CPU time, because a busy host gives this thread only a part of a processor.
+    let used_ms = || {
+        let usage = getrusage(UsageWho::RUSAGE_THREAD).expect("known");
+        (usage.user_time() + usage.system_time()).num_milliseconds()
+    };
+    let before_ms = used_ms();
+    while used_ms() < before_ms + 500 {
         std::hint::spin_loop();
     }
-    let until = now_ms();
-    wait_for_after(&broker, until);
-    let within = |record: &StoredRecord| record.ts() > from + INTERVAL_MS && record.ts() <= until;
-    let highest = broker
-        .records_of("cpu")
-        .iter()
-        .filter(|record| within(record))
-        .map(|record| record.sample["value"].as_f64().expect("a number"))
-        .fold(0.0, f64::max);
-    assert!(highest > 50.0, "one processor was busy, {highest} percent was measured");
+    wait_for_after(&broker, now_ms());
+
+    let mut measured_ms = 0.0;
+    for pair in broker.records_of("cpu").windows(2) {
+        let percent = pair[1].sample["value"].as_f64().expect("a number");
+        measured_ms += percent / 100.0 * (pair[1].ts() - pair[0].ts()) as f64;
+    }
+    assert!(measured_ms > 250.0, "500 ms of CPU time were used, {measured_ms} were measured");
 }
 
 #[test]
@@ -164,21 +184,24 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     assert!(broker.records().iter().all(|record| record.ts() <= connected || !record.is_late()));
     broker.stop();
     let gap_from = now_ms();
-    wait_until("the end of the gap", || now_ms() >= gap_from + 5000);
+    wait_for_spooled(dir.path(), 20);
     let gap_until = now_ms();
     broker.restart();
-    wait_for_after(&broker, gap_until + 2 * 5000);
+    let caught_up = wait_until("a sample that is not late", || {
+        broker.records_of("cpu").pop().filter(|last| last.ts() > gap_until && !last.is_late())
+    })
+    .ts();
+    wait_for_after(&broker, caught_up + 5 * INTERVAL_MS);
     check_exactly_once(&broker.records(), 1);
-    check_no_gap(&broker, gap_until + 2 * 5000);
+    check_no_gap(&broker, caught_up + 5 * INTERVAL_MS);
     // The first samples after the broker stopped are not checked. They may have been sent before the producer noticed
     // that the connection was lost, and are then not marked as late.
     let gap = gap_from + INTERVAL_MS..gap_until;
     let outage_records: Vec<_> =
         broker.records().into_iter().filter(|r| gap.contains(&r.ts())).collect();
-    assert!(outage_records.len() > 60, "{} samples in 4.8 s", outage_records.len());
+    assert!(outage_records.len() > 60, "{} samples", outage_records.len());
     assert!(outage_records.iter().all(StoredRecord::is_late));
-    let after: Vec<_> =
-        broker.records().into_iter().filter(|r| r.ts() > gap_until + 6000).collect();
+    let after: Vec<_> = broker.records().into_iter().filter(|r| r.ts() > caught_up).collect();
     assert!(after.iter().all(|record| !record.is_late()), "no longer late");
     let log = producer.log();
     for line in ["connected to", "no broker is", "connected again to", "late samples to send"] {
@@ -196,15 +219,13 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
     broker.stop();
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     first.collectors();
-    let started = now_ms();
-    wait_until("some samples", || now_ms() > started + 2000);
+    wait_for_spooled(dir.path(), 8);
     let killed = now_ms();
     first.kill();
     let mut second = ProducerProcess::start(&broker.name(), dir.path());
     let restarted = now_ms();
     second.collectors();
-    let started = now_ms();
-    wait_until("some samples", || now_ms() > started + 2000);
+    wait_for_spooled(dir.path(), 8);
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
     let _third = ProducerProcess::start(&broker.name(), dir.path());
@@ -230,12 +251,11 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
     broker.lock().stop_acking_after = Some(0);
-    let muted_from = now_ms();
-    wait_for_after(&broker, muted_from + 1000);
+    let acknowledged = broker.records().len();
+    wait_until("unacknowledged samples", || broker.records().len() >= acknowledged + 16);
     broker.stop();
     wait_until("the disconnect", || first.log().contains("no broker is available"));
-    let lost = now_ms();
-    wait_until("late samples", || now_ms() > lost + 1000);
+    wait_for_spooled(dir.path(), 5);
     let killed = now_ms();
     first.kill();
     broker.restart();

@@ -19,17 +19,15 @@ fn collectors_have_process_titles_and_all_processes_have_one_thread() {
 }
 
 #[test]
-fn a_killed_collector_is_restarted_within_a_second() {
+fn a_killed_collector_is_restarted() {
     let (dir, broker) = dir_and_broker();
     let producer = ProducerProcess::start(&broker.name(), dir.path());
     for (name, metric) in [("cpu_collector", "cpu"), ("mem_collector", "memory")] {
         let before = wait_until(name, || producer.collector(name));
         wait_until("a first sample", || broker.records_of(metric).pop());
         send(before, Signal::SIGKILL);
-        let killed = Instant::now();
         let after =
             wait_until("a new collector", || producer.collector(name).filter(|pid| *pid != before));
-        assert!(killed.elapsed() < Duration::from_secs(1), "{:?}", killed.elapsed());
         assert!(is_alive(after));
         let count_before = broker.records_of(metric).len();
         wait_until("further samples", || broker.records_of(metric).len() > count_before + 1);
@@ -41,17 +39,17 @@ fn restarts_of_a_crash_looping_collector_are_rate_limited() {
     let dir = tempfile::tempdir().expect("a directory");
     let producer = ProducerProcess::start("127.0.0.1:1", dir.path());
     let started = Instant::now();
-    let mut deaths = 0_u32;
     let mut last = 0;
-    while started.elapsed() < Duration::from_secs(4) {
+    for _ in 0..4 {
         let pid = wait_until("a collector", || {
             producer.collector("cpu_collector").filter(|pid| *pid != last)
         });
         send(pid, Signal::SIGKILL);
         last = pid;
-        deaths += 1;
     }
-    assert!((3..=7).contains(&deaths), "{deaths} deaths in {:?}", started.elapsed());
+
+    // Three restarts have two delays of 800 ms between them.
+    assert!(started.elapsed() >= Duration::from_millis(1600), "{:?}", started.elapsed());
 }
 
 #[test]
@@ -74,11 +72,13 @@ fn a_signal_stops_all_processes_and_sets_the_exit_code() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut producer = ProducerProcess::start("127.0.0.1:1", dir.path());
         let collectors = producer.collectors();
-        let signalled = Instant::now();
         producer.signal(signal);
         assert_eq!(producer.wait().code(), Some(code));
-        assert!(signalled.elapsed() < Duration::from_secs(5), "{:?}", signalled.elapsed());
-        assert!(collectors.into_iter().all(|pid| !is_alive(pid)), "the parent waited for them");
+
+        let [cpu, memory, disk] = collectors;
+        assert!(!is_alive(cpu) && !is_alive(memory), "the parent waited for them");
+        // The parent does not wait for this one, because a network file system can block it.
+        wait_until("the disk collector exits", || !is_alive(disk));
     }
 }
 

@@ -17,8 +17,8 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn fast_policy() -> RetryPolicy {
     RetryPolicy {
-        connect_timeout: Duration::from_secs(2),
-        request_timeout: Duration::from_millis(500),
+        connect_timeout: LONG_TIMEOUT,
+        request_timeout: LONG_TIMEOUT,
         backoff_initial: Duration::from_millis(10),
         backoff_max: Duration::from_millis(40),
         breaker_failures: 100,
@@ -28,6 +28,11 @@ pub fn fast_policy() -> RetryPolicy {
         fallback_after: Duration::from_secs(60),
         age_max: Duration::from_secs(60),
     }
+}
+
+/// Returns the policy for tests that let a request time out. The next request must succeed, even on a busy host.
+pub fn timeout_policy() -> RetryPolicy {
+    RetryPolicy { request_timeout: Duration::from_secs(2), ..fast_policy() }
 }
 
 pub fn build_notifiers(args: &ChannelArgs, policy: &RetryPolicy) -> Vec<Notifier> {

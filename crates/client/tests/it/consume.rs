@@ -10,10 +10,10 @@ use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use aklight_protocol::wire::ErrorCode;
 use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
-use aklight_testkit::until;
+use aklight_testkit::{TIMEOUT, until};
 use tokio::time::timeout;
 
-use crate::config;
+use crate::{SHORT_TIMEOUT, config};
 
 fn pattern(text: &str) -> Pattern {
     Pattern::new(text).expect("a pattern")
@@ -30,7 +30,7 @@ async fn next_message(consumer: &mut Consumer) -> Message {
             }
         }
     };
-    timeout(Duration::from_secs(10), wait).await.expect("a record in time")
+    timeout(TIMEOUT, wait).await.expect("a record in time")
 }
 
 async fn next_payloads(consumer: &mut Consumer, count: usize) -> Vec<String> {
@@ -51,7 +51,7 @@ async fn wait_connected(consumer: &mut Consumer) -> (String, Vec<(PartitionId, O
             }
         }
     };
-    timeout(Duration::from_secs(10), wait).await.expect("connected in time")
+    timeout(TIMEOUT, wait).await.expect("connected in time")
 }
 
 #[tokio::test]
@@ -143,7 +143,7 @@ async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
             handles.push(handle);
         }
         for (n, handle) in handles.into_iter().enumerate() {
-            let result = timeout(Duration::from_secs(20), handle.wait()).await;
+            let result = timeout(TIMEOUT, handle.wait()).await;
             let stored = result.expect("in time").expect("stored");
             let index = usize::try_from(stored.offset.0).expect("small");
             let record = broker.lock().partitions[stored.partition.0 as usize][index].clone();
@@ -397,7 +397,7 @@ async fn a_rejected_ack_is_reported_and_is_not_durable() {
     let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     wait_connected(&mut consumer).await;
     consumer.ack(&Topic::new("a").expect("a topic"), Offset(1), PartitionId(99));
-    match timeout(Duration::from_secs(10), consumer.next()).await.expect("in time") {
+    match timeout(TIMEOUT, consumer.next()).await.expect("in time") {
         Some(ConsumerEvent::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
         other => panic!("{other:?}"),
     }
@@ -412,8 +412,8 @@ async fn an_idle_connection_is_kept_while_health_checks_succeed() {
     let unresponsive =
         FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
     let mut config = config(&[unresponsive.name(), broker.name()]);
-    config.handshake_timeout = Duration::from_millis(60);
-    config.request_timeout = Duration::from_millis(60);
+    config.handshake_timeout = SHORT_TIMEOUT;
+    config.request_timeout = SHORT_TIMEOUT;
     let mut live = Consumer::open(config, false, vec![Pattern::all()]);
     assert_eq!(wait_connected(&mut live).await.0, broker.name());
     // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
@@ -433,7 +433,7 @@ async fn a_consumer_fails_over_from_a_partitioned_broker() {
         let first = FakeBroker::start(vec![]);
         let second = FakeBroker::start(vec![]);
         let mut config = config(&[first.name(), second.name()]);
-        config.request_timeout = Duration::from_millis(60);
+        config.request_timeout = SHORT_TIMEOUT;
         let mut live = Consumer::open(config, persistent, vec![Pattern::all()]);
         assert_eq!(wait_connected(&mut live).await.0, first.name());
         first.lock().isolated = true;

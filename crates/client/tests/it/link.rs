@@ -12,7 +12,7 @@ use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_protocol::wire::ErrorCode;
 use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
 
-use crate::config;
+use crate::{SHORT_TIMEOUT, config};
 
 fn link(brokers: &[String]) -> ProducerLink {
     ProducerLink::new(config(brokers), 1, SystemClock::shared())
@@ -206,14 +206,14 @@ fn the_link_fails_over_after_the_request_timeout() {
         FakeBroker::start(vec![FaultPlan { ignores_records: true, ..FaultPlan::default() }]);
     let other = FakeBroker::start(vec![]);
     let mut config = config(&[unresponsive.name(), other.name()]);
-    config.request_timeout = Duration::from_millis(80);
+    config.request_timeout = SHORT_TIMEOUT;
     let clock = SystemClock::shared();
     let mut link = ProducerLink::new(config, 1, clock);
     link.send("a", b"", b"1").expect("capacity");
     let mut events = Vec::new();
     let started = Instant::now();
     drive_until(&mut link, &mut events, |_, link| link.unacked() == 0);
-    assert!(started.elapsed() >= Duration::from_millis(80));
+    assert!(started.elapsed() >= SHORT_TIMEOUT);
     let timed_out = |event: &ProducerEvent| matches!(event, ProducerEvent::Disconnected { reason, .. } if reason.contains("did not respond"));
     assert!(events.iter().any(timed_out), "{events:?}");
     assert_eq!(other.lock().received_sequences.len(), 1);
@@ -225,7 +225,7 @@ fn the_link_fails_over_after_the_handshake_timeout() {
         FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
     let other = FakeBroker::start(vec![]);
     let mut config = config(&[unresponsive.name(), other.name()]);
-    config.handshake_timeout = Duration::from_millis(80);
+    config.handshake_timeout = SHORT_TIMEOUT;
     config.request_timeout = Duration::from_secs(3600);
     let mut link = ProducerLink::new(config, 1, SystemClock::shared());
     link.send("a", b"", b"1").expect("capacity");

@@ -61,6 +61,20 @@ impl ScriptRunner {
         }
     }
 
+    fn append(&self, batches: Vec<Batch>) -> std::io::Result<()> {
+        if self.options.fsync == Fsync::Always {
+            return wait(|done| self.log().append_inline(batches, done).expect("accepted"));
+        }
+
+        // An inline append would leave the hint to the next operation, but other tests can prevent an append from
+        // running inline. So this one is queued, and the pool writes the hint after the acknowledgement.
+        let hint = || self.disk.contents(&dir().join("committed"));
+        let before = hint();
+        append(self.log(), batches)?;
+        wait_until("the hint is written", || hint() != before);
+        Ok(())
+    }
+
     fn group(&self, sizes: &[usize]) {
         self.disk.block_syncs();
         for (position, bytes) in sizes.iter().enumerate() {
@@ -99,7 +113,7 @@ impl ScriptRunner {
                 let batches =
                     (0..).zip(sizes()).map(|(index_delta, bytes)| self.batch(index_delta, bytes));
                 let batches = batches.collect();
-                result = wait(|done| self.log().append_inline(batches, done).expect("accepted"));
+                result = self.append(batches);
             }
             "blank" => result = append(self.log(), vec![blank(next_index(self.log()), 1)]),
             "group" => self.group(&sizes()),
@@ -170,14 +184,7 @@ fn every_script_causes_its_expected_disk_operations() {
     let mut changed = String::new();
     for path in scripts {
         let script = std::fs::read_to_string(&path).expect("readable");
-        // With `fsync=never`, the output depends on a harmless race: either the pool or the next operation
-        // writes the file `committed`. The script expects the usual outcome, so a run that differs is retried.
-        let mut output = run(&script);
-        for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {
-            if output != script {
-                output = run(&script);
-            }
-        }
+        let output = run(&script);
         if output != script {
             write!(changed, "\n=== {}\n{output}", path.display()).expect("a string");
         }
