@@ -77,9 +77,9 @@ fn cpu_time_is_used_and_reported() {
 
 #[test]
 fn a_run_ends_after_its_duration() {
-    let output = run(&["cpu", "2"]);
+    let output = run(&["cpu", "1"]);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert!(field(&output, "seconds") >= 2.0, "{output:?}");
+    assert!(field(&output, "seconds") >= 1.0, "{output:?}");
 }
 
 #[test]

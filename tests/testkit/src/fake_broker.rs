@@ -320,6 +320,10 @@ impl FakeBroker {
 
     /// Returns the records of partition 0. Checks that only producers have connected, and have sent only JSON.
     pub fn records(&self) -> Vec<StoredRecord> {
+        self.records_where(|_| true)
+    }
+
+    fn records_where(&self, is_wanted: impl Fn(&StoredRecord) -> bool) -> Vec<StoredRecord> {
         let state = self.lock();
         for line in &state.lines {
             let command = Command::decode(line.as_bytes());
@@ -333,12 +337,12 @@ impl FakeBroker {
             assert!(is_expected, "{line}");
         }
         assert!(state.partitions[0].iter().all(|record| !record.sample.is_null()), "not JSON");
-        state.partitions[0].clone()
+        state.partitions[0].iter().filter(|record| is_wanted(record)).cloned().collect()
     }
 
     /// Returns the [`Self::records`] of one topic.
     pub fn records_in(&self, topic: &str) -> Vec<StoredRecord> {
-        self.records().into_iter().filter(|record| record.topic == topic).collect()
+        self.records_where(|record| record.topic == topic)
     }
 
     /// Returns the samples of a metric of the producer `p1`.

@@ -8,7 +8,14 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum time that a test waits for an event that needs several programs.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(90);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(10);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(300);
+
+/// Returns the pause after a poll. Some polls run a program or read a whole log. With a short pause, they would take
+/// the CPU time that the awaited event needs.
+fn pause_after(poll_time: Duration) -> Duration {
+    (4 * poll_time).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX)
+}
 
 /// The result of checking a condition: a `bool`, or an `Option` with the value that was waited for.
 pub trait PollResult {
@@ -44,11 +51,12 @@ pub fn wait_within<P: PollResult>(
 ) -> P::Value {
     let started = Instant::now();
     loop {
+        let poll_started = Instant::now();
         if let Some(value) = poll().into_value() {
             return value;
         }
         assert!(started.elapsed() < timeout, "not within {timeout:?}: {description}");
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(pause_after(poll_started.elapsed()));
     }
 }
 
@@ -61,8 +69,12 @@ pub fn wait_until<P: PollResult>(description: &str, poll: impl FnMut() -> P) -> 
 /// Like [`wait_until`], but lets the other tasks of an async test run meanwhile.
 pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !condition() {
+    loop {
+        let poll_started = Instant::now();
+        if condition() {
+            return;
+        }
         assert!(started.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(pause_after(poll_started.elapsed())).await;
     }
 }

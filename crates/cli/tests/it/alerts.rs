@@ -259,14 +259,12 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
         broker.list().iter().map(rule).collect()
     };
     let mut running = producer();
-    let mut samples = 0;
     wait_until("it has sent some samples", || {
-        samples += usize::from(consumer.poll().is_some_and(|line| line.contains("old/cpu")));
         assert!(
             !firing().contains(&"silent".to_owned()),
             "no absence alert while the producer runs"
         );
-        samples == 5
+        consumer.lines().iter().filter(|line| line.contains("old/cpu")).count() >= 5
     });
     assert_eq!(firing(), ["used"]);
     running.kill();

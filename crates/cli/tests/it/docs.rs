@@ -80,6 +80,7 @@ fn words(line: &str) -> Vec<&str> {
 fn every_documented_command_is_valid() {
     let mut invalid = Vec::new();
     let mut count = 0;
+    let mut help_texts = std::collections::HashMap::new();
     for (page, text) in pages() {
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
         let in_text = text.split("`aklight ").skip(1).filter_map(|rest| rest.split('`').next());
@@ -103,8 +104,11 @@ fn every_documented_command_is_valid() {
             // is run with one more word each time, until it prints nothing.
             let help = plain.clone().scan(Vec::new(), |path: &mut Vec<&str>, word| {
                 path.push(word);
-                let output = run(&[&path[..], &["--help"]].concat());
-                Some(String::from_utf8_lossy(&output.stdout).into_owned())
+                let help = help_texts.entry(path.join(" ")).or_insert_with(|| {
+                    let output = run(&[&path[..], &["--help"]].concat());
+                    String::from_utf8_lossy(&output.stdout).into_owned()
+                });
+                Some(help.clone())
             });
             let help = help.take_while(|help| !help.is_empty()).last().unwrap_or_default();
             let unknown: Vec<_> = flags

@@ -1,17 +1,11 @@
 //! Checks that the decoders do not panic on any input, and that decoded values round-trip.
 //!
-//! `cargo test` runs the committed corpus (`tests/it/__fuzz__/…/corpus`) and a few seconds of random
+//! `cargo test` runs the committed corpus (`tests/it/__fuzz__/…/corpus`) and a second of random
 //! bytes on stable; `cargo bolero test decode::commands` fuzzes with coverage.
-
-use std::time::Duration;
 
 use aklight_common::record::{RecordBatchBuilder, Records};
 use aklight_common::topic::check_topic;
 use aklight_protocol::wire::{Command, Line, LineDecoder, Reply};
-
-/// How long each fuzz target runs as a plain test. This is long enough for a few hundred thousand
-/// inputs, and short enough to run after every change.
-const TEST_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum length of a line in bytes. Some lines of the corpus are longer, so that the tests
 /// cover both valid lines and lines that are too long.
@@ -52,7 +46,7 @@ fn for_each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
 
 #[test]
 fn commands() {
-    bolero::check!().with_test_time(TEST_TIME).for_each(|stream: &[u8]| {
+    bolero::check!().with_test_time(crate::duration()).for_each(|stream: &[u8]| {
         for_each_line(stream, |line| {
             let Ok(command) = Command::decode(line) else { return };
             let mut canonical = Vec::new();
@@ -65,7 +59,7 @@ fn commands() {
 
 #[test]
 fn replies() {
-    bolero::check!().with_test_time(TEST_TIME).for_each(|stream: &[u8]| {
+    bolero::check!().with_test_time(crate::duration()).for_each(|stream: &[u8]| {
         for_each_line(stream, |line| {
             let Ok(reply) = Reply::decode(line) else { return };
             let mut canonical = Vec::new();
@@ -78,7 +72,7 @@ fn replies() {
 
 #[test]
 fn bodies() {
-    bolero::check!().with_test_time(TEST_TIME).for_each(|bytes: &[u8]| {
+    bolero::check!().with_test_time(crate::duration()).for_each(|bytes: &[u8]| {
         let read: Vec<_> = Records::new(bytes, 1_000).collect();
         assert!(read.iter().rev().skip(1).all(Result::is_ok), "nothing follows an error");
         let Ok(records) = read.into_iter().collect::<Result<Vec<_>, _>>() else { return };

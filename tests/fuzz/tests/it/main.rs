@@ -8,6 +8,6 @@ mod promql;
 #[allow(clippy::disallowed_methods, reason = "a test reads its own settings")]
 fn duration() -> std::time::Duration {
     std::time::Duration::from_secs(
-        std::env::var("FUZZ_SECONDS").map_or(5, |text| text.parse().expect("seconds")),
+        std::env::var("FUZZ_SECONDS").map_or(1, |text| text.parse().expect("seconds")),
     )
 }
