@@ -108,7 +108,12 @@ fn an_oom_kill_is_reported_with_the_last_minute() {
     let (dir, broker) = dir_and_broker();
     let _producer = start_producer(&broker, dir.path());
     let flags = ["--memory=32m", "--memory-swap=32m"];
-    let killed = Container::run("oom", &flags, "sleep 3.5; exec tail /dev/zero");
+    let script = "until [ -e /fail ]; do sleep 0.2; done; exec tail /dev/zero";
+    let killed = Container::run("oom", &flags, script);
+    wait_until("samples", || samples(&broker, &killed.topic("metrics", "/cpu")).len() >= 3);
+    // The command fails if the container exits before the engine has collected its result.
+    let _ = docker(&["exec", &killed.name, "touch", "/fail"]);
+
     let events = killed.topic("events", "");
     let die = wait_for(&broker, &events, |event| event["event"] == "die");
     assert_eq!((&die["exit_code"], &die["oom_killed"]), (&137.into(), &1.into()));

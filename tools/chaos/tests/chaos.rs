@@ -96,19 +96,24 @@ fn data_loss_is_detected() {
     let first = broker("first");
     let address = format!("127.0.0.1:{port}");
     let brokers = format!("--brokers={address}");
-    let mut chaos = RunningProcess::start(command(&["--against", &address, "--duration=6s"]));
+    let mut chaos = RunningProcess::start(command(&["--against", &address, "--duration=1h"]));
     chaos.wait_for(&["starting the load"]);
-    wait_within(LONG_TIMEOUT, "records are stored", || {
+    let has_records = || {
         let stored = program("aklight")
             .args(["fetch", "chaos/#", "--max=200", "--output=json", &brokers])
             .output()
             .expect("ran");
         stored.stdout.split(|byte| *byte == b'\n').count() > 200
-    });
+    };
+    wait_within(LONG_TIMEOUT, "records are stored", has_records);
+
     // Lose all stored records on purpose: replace the broker by one with an empty data directory at the same address.
     // `aklight-chaos` must detect the loss.
     drop(first);
     let _second = broker("second");
+    wait_within(LONG_TIMEOUT, "other records are stored", has_records);
+
+    chaos.signal(Signal::SIGTERM);
     let status = chaos.wait();
     let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(1), "{output}");
