@@ -39,7 +39,8 @@ static ALLOCATOR: MeasuringAllocator = MeasuringAllocator;
 
 #[test]
 fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
-    let count = std::env::var("FRAMES").map_or(100_000, |count| count.parse().expect("a number"));
+    let default = u64::from(aklight_testkit::repetitions(100_000));
+    let count = std::env::var("FRAMES").map_or(default, |count| count.parse().expect("a number"));
     let (mut valid, mut largest) = ([0; 3], 0);
     for seed in 0..count {
         let rng = &mut SmallRng::seed_from_u64(seed);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -16,6 +16,12 @@ use super::{LineClient, wait_until};
 /// The pause before the next broker is tried. It keeps clients from wasting CPU time while
 /// they search for a running broker.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+
+/// The pause after each acknowledgement while the test waits for something else, which needs the CPU.
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(20);
+
+/// For how many more records a client stays at full speed after a wait, so that the next fault interrupts writes.
+const FULL_SPEED_RECORDS: usize = 200;
 
 /// The number of keys of each client. There are several, so that both partitions get records.
 const KEYS: u64 = 4;
@@ -36,6 +42,8 @@ pub struct AckLog {
     /// The number of records that the client sends before it waits for acknowledgements.
     window: u64,
     acks: Mutex<BTreeMap<u64, RecordPosition>>,
+    /// The number of acknowledgements up to which the client does not pause.
+    full_speed_until: AtomicUsize,
 }
 
 /// Two running clients. One uses PRODUCE, the other one PRODUCE_ONCE.
@@ -52,7 +60,13 @@ impl LoadGenerator {
     pub fn with_window(brokers: &[SocketAddr], window: u64) -> Self {
         let ended = Arc::new(AtomicBool::new(false));
         let clients = [("plain", false), ("once", true)].map(|(name, once)| {
-            let ack_log = Arc::new(AckLog { name, once, window, acks: Mutex::default() });
+            let ack_log = Arc::new(AckLog {
+                name,
+                once,
+                window,
+                acks: Mutex::default(),
+                full_speed_until: FULL_SPEED_RECORDS.into(),
+            });
             let (brokers, ended, own_log) = (brokers.to_vec(), ended.clone(), ack_log.clone());
             let client = std::thread::spawn(move || produce(&brokers, &own_log, &ended));
             (ack_log, client)
@@ -62,6 +76,10 @@ impl LoadGenerator {
 
     /// Waits until each client has got `additional` additional acknowledgements.
     pub fn wait_for_more(&self, additional: usize) {
+        for (ack_log, _) in &self.clients {
+            ack_log.full_speed_until.store(usize::MAX, Ordering::SeqCst);
+        }
+
         let targets: Vec<_> =
             self.clients.iter().map(|(ack_log, _)| ack_log.count() + additional).collect();
         wait_until("the clients get acknowledgements", || {
@@ -70,6 +88,10 @@ impl LoadGenerator {
                 .zip(&targets)
                 .all(|((ack_log, _), target)| ack_log.count() >= *target)
         });
+
+        for (ack_log, _) in &self.clients {
+            ack_log.full_speed_until.store(ack_log.count() + FULL_SPEED_RECORDS, Ordering::SeqCst);
+        }
     }
 
     /// Stops the clients, and returns the acknowledgements that they got.
@@ -193,6 +215,9 @@ fn produce_on_connection(
         first_unacked += 1;
         if ack_log.once {
             *next = first_unacked;
+        }
+        if ack_log.count() > ack_log.full_speed_until.load(Ordering::SeqCst) {
+            std::thread::sleep(BACKGROUND_PAUSE);
         }
     }
     Ok(())
