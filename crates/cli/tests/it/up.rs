@@ -313,7 +313,8 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     let port = free_ports(3);
     let mut command = aklight(&["up", "--allow-faults", &format!("--port={port}")]);
     command.arg("--dir").arg(dir.path()).arg("--rules").arg(&rules);
-    command.env("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
+    // The consumer must know the cause by then. A leader takes seconds to step down, and the probes to time out.
+    command.env("AKLIGHT_WATCHDOG_TIMEOUT", "35s");
     let mut up = RunningProcess::start(command);
     up.wait_for(&["consumer1 | ", "subscribing to"]);
     let brokers = children(up.child.id());
