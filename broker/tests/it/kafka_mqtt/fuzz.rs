@@ -16,7 +16,7 @@ use crate::kafka_mqtt::mqtt::session;
 #[test]
 fn no_frame_makes_the_broker_panic() {
     let mut server = KafkaMqttBroker::start(&[]);
-    for seed in 0..300 {
+    for seed in 0..u64::from(aklight_testkit::repetitions(300)) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         // Some frames are skipped: an invalid one would end the connection, a fetch or a join could block, and many
         // partitions take long to create.

@@ -9,7 +9,6 @@ mod test_consumer;
 
 use std::collections::BTreeMap;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use aklight_client::Client;
 use aklight_common::Pattern;
@@ -17,8 +16,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::support::{
-    RunningProcess, TEST_TIMEOUT, TestBroker, aklight, error_of, http_server, now_ms, run,
-    stdout_of, wait_until,
+    RunningProcess, TestBroker, aklight, error_of, http_server, now_ms, run, stdout_of, wait_until,
 };
 
 const RULES: &str = r#"
@@ -189,23 +187,14 @@ async fn recorded_states(broker: &TestBroker) -> BTreeMap<String, Vec<String>> {
     states
 }
 
-async fn wait_until_recorded(broker: &TestBroker, containers: usize, state: &str) {
-    let started = Instant::now();
-    loop {
-        let read_started = Instant::now();
-        let states = recorded_states(broker).await;
-        let matching = states.values().filter(|states| states.last().is_some_and(|s| s == state));
-        let matching = matching.count();
-        if matching == containers {
-            return;
-        }
-        assert!(
-            started.elapsed() < TEST_TIMEOUT,
-            "{matching} of {containers} are recorded as {state}"
-        );
-        // Reading thousands of records without a pause would take the CPU time that the consumer needs.
-        tokio::time::sleep(Duration::from_millis(100) + 2 * read_started.elapsed()).await;
-    }
+/// Waits until `alerts` alerts have at least `records` records each. Counting is far cheaper than reading them.
+fn wait_until_recorded(broker: &TestBroker, alerts: usize, records: u64) {
+    let mut client = broker.process.connect();
+    wait_until("all alerts are recorded", || {
+        let lines = client.listing("TOPICS|alerts/hot/#");
+        let counts = lines.iter().filter_map(|line| line.split('|').nth(2)?.parse::<u64>().ok());
+        counts.filter(|count| *count >= records).count() == alerts
+    });
 }
 
 /// The test fires so many alerts at once that their records overflow the consumer's queue of alert events. It
@@ -221,10 +210,13 @@ async fn a_burst_of_alerts_is_recorded_exactly_once_and_in_order() {
     broker.kill();
     broker.restart();
     wait_until("the broker responds", || run(&["topics", "#", &broker.brokers]).status.success());
-    wait_until_recorded(&broker, CONTAINERS, "firing").await;
+    wait_until_recorded(&broker, CONTAINERS, 1);
     produce_burst(&broker, CONTAINERS, 50.0).await;
-    wait_until_recorded(&broker, CONTAINERS, "ok").await;
-    for (topic, states) in recorded_states(&broker).await {
+    wait_until_recorded(&broker, CONTAINERS, 2);
+
+    let recorded = recorded_states(&broker).await;
+    assert_eq!(recorded.len(), CONTAINERS);
+    for (topic, states) in recorded {
         assert_eq!(states, ["firing", "ok"], "{topic}");
     }
 }
