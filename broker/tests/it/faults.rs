@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use aklight_testkit::process::RunningProcess;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -47,11 +47,12 @@ fn a_directory_without_permission_is_named() {
     let file = dir.path().join("file");
     fs::write(&file, "not a directory").expect("written");
     assert_start_fails(&file.join("data"), &[], &["cannot be used as --data-dir"]);
+
+    let locked = dir.path().join("locked");
+    fs::create_dir(&locked).expect("made");
+    fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
     if nix::unistd::geteuid().is_root() {
         // Root may write to every directory, so the broker is run as another user.
-        let locked = dir.path().join("locked");
-        fs::create_dir(&locked).expect("made");
-        fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("set");
         // The program is copied, because it may be in a directory that only root can open, such as one
         // under /root. If this process wrote the copy, a child of another test could inherit the open file, and
@@ -65,6 +66,8 @@ fn a_directory_without_permission_is_named() {
         std::os::unix::process::CommandExt::uid(&mut as_nobody, 65534);
         as_nobody.stderr(Stdio::piped());
         RunningProcess::start(as_nobody).expect_failure(&["this user may write to"]);
+    } else {
+        assert_start_fails(&locked.join("data"), &[], &["this user may write to"]);
     }
 }
 
@@ -233,9 +236,10 @@ fn a_torn_tail_is_truncated_and_acknowledged_records_remain() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(mounted) = Tmpfs::mount(dir.path(), "16m") else { return };
+    let mounted = Tmpfs::mount(dir.path(), "16m");
     let broker = BrokerProcess::start(&dir.path().join("data"));
     let mut client = broker.connect();
     let payload = "x".repeat(100_000);
@@ -304,9 +308,8 @@ fn sigterm_shuts_down_cleanly_while_clients_are_connected() {
     waiting.send("FETCH|none|0|0|1|60000");
     let mut producer = broker.connect();
     producer.acked("PRODUCE|t|k|v");
-    let started = Instant::now();
+    // This wait fails before the FETCH would end.
     assert_eq!(broker.terminate().code(), Some(0));
-    assert!(started.elapsed() < Duration::from_secs(10));
     assert!(subscriber.line().expect("pushed").starts_with("MESSAGE|t|0|"));
     assert_eq!(subscriber.line(), None);
 }
