@@ -1,14 +1,11 @@
 //! Assigns the replicas of partitions to brokers. The leader of the metadata compares the assignments with the plan of
 //! `streams/placement.rs` and writes the differences, which the leaders of the partitions carry out.
-//!
-//! A cluster begins without assignments, and so with every partition on every broker. It gets them when it has more than
-//! three brokers, or a stream has a replication factor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{BrokerId, PartitionId};
+use aklight_common::BrokerId;
 use tokio::time::{sleep, timeout};
 
 use super::quorum::check_quorum_without;
@@ -107,28 +104,14 @@ pub async fn run_placement(store: Arc<Store>) {
 async fn update_assignments(store: &Store) -> Result<(), StoreError> {
     let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
     let groups = store.failure_detector.groups().into_iter().filter(|it| it.is_leader);
-    let led: BTreeMap<_, _> = groups
+    let sizes: BTreeMap<_, _> = groups
         .filter_map(|status| match GroupId::from_number(status.group) {
-            GroupId::Partition(id) => Some((id, status)),
+            GroupId::Partition(id) => Some((id, status.bytes)),
             GroupId::Metadata => None,
         })
         .collect();
-    let (mut planner, members) =
-        (PlacementPlanner::new(&streams, &brokers), Vec::from_iter(brokers.keys().copied()));
-    let unassigned = |(id, _): (&PartitionId, _)| {
-        let stream = streams
-            .for_partition(*id)
-            .filter(|it| !it.is_on_all_brokers() && streams.assignment(*id).is_none())?;
-        Some((id.0, planner.assign(stream, members.clone())))
-    };
-    let assigned: BTreeMap<_, _> = led.iter().filter_map(unassigned).collect();
-    if !assigned.is_empty() && !members.is_empty() {
-        return Ok(store
-            .metadata
-            .write(&MetadataCommand::Stream(StreamChange::Assign(assigned)))
-            .await?);
-    }
-    let planned = planner.plan(&led.iter().map(|(id, status)| (*id, status.bytes)).collect());
+    let planner = PlacementPlanner::new(&streams, &brokers);
+    let planned = planner.plan(&sizes);
     if !planned.is_empty() {
         let targets = planned.into_iter().map(|(id, target)| (id.0, target)).collect();
         let change = StreamChange::Reassign { version: streams.version(), targets };

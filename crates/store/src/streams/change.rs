@@ -66,8 +66,6 @@ pub enum StreamChange {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         replicas: Vec<Vec<u64>>,
     },
-    /// Gives an assignment to partitions that were on every broker so far. Each list has all brokers.
-    Assign(BTreeMap<u32, Vec<u64>>),
     /// Sets the targets of partitions, unless their assignments have changed after the table's `version`.
     Reassign {
         version: u64,
@@ -102,9 +100,6 @@ impl StreamChange {
         match self {
             Self::Create(definition) => definition.replicas.iter().all(are_members),
             Self::AddPartitions { replicas, .. } => replicas.iter().all(are_members),
-            Self::Assign(all) => {
-                all.values().all(|it| are_members(it) && it.len() == members.len())
-            }
             Self::Reassign { targets, .. } => targets.values().all(are_members),
             _ => true,
         }
@@ -141,14 +136,6 @@ impl StreamTable {
                 let id = stream.id;
                 if switches_compaction && !new.assignments.is_empty() {
                     new.compaction_changes.insert(id, new.version);
-                }
-            }
-            StreamChange::Assign(all) => {
-                for (id, replicas) in
-                    all.iter().filter(|(id, _)| self.owners.contains_key(&PartitionId(**id)))
-                {
-                    let assignment = Assignment::new(replicas.clone(), 0, new.version);
-                    new.assignments.entry(*id).or_insert(Arc::new(assignment));
                 }
             }
             StreamChange::Reassign { version, targets } => {
@@ -228,7 +215,6 @@ impl StreamTable {
             }
             // These are never refused. Their authors repeat them as long as the table needs them.
             StreamChange::Fence { .. }
-            | StreamChange::Assign(_)
             | StreamChange::Reassign { .. }
             | StreamChange::CompleteReassignment { .. } => true,
             StreamChange::DeleteRecords { partition, before } => {

@@ -160,7 +160,7 @@ impl<'a> PlacementPlanner<'a> {
     }
 
     /// Counts a partition with these replicas, and returns them with the preferred leader first.
-    pub fn assign(&mut self, stream: &Stream, mut replicas: Vec<u64>) -> Vec<u64> {
+    fn assign(&mut self, stream: &Stream, mut replicas: Vec<u64>) -> Vec<u64> {
         self.choose_leader(stream.id, &mut replicas);
         self.count(stream.id, &replicas, 1);
         replicas
