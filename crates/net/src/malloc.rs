@@ -50,7 +50,7 @@ pub(crate) fn record_connection_closed() {
 }
 
 /// Returns unused memory to the system after connections have closed. Runs forever.
-#[boxed]
+#[aklight_common::boxed]
 pub async fn trim_periodically() {
     let (mut previous, mut trimmed) = (0, 0);
     loop {
