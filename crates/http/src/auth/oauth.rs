@@ -13,7 +13,9 @@ use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::{Token, token_for};
+#[cfg(test)]
+use super::Token;
+use super::token_for;
 use crate::SharedState;
 use crate::credential::Authorization;
 use crate::limits::ConnectionContext;

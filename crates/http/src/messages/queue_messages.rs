@@ -24,7 +24,9 @@ use serde_json::value::RawValue;
 
 use super::content::{Encoding, MessageContent, one_or_many, parse_object};
 use super::queues::QueuePath;
-use super::times::{DurationMillis, NumberOrText};
+use super::times::DurationMillis;
+#[cfg(test)]
+use super::times::NumberOrText;
 use crate::body::DoneResponse;
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;

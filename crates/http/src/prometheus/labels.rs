@@ -7,7 +7,9 @@ use aklight_promql::{Annotations, Error, Matcher};
 use aklight_store::StoreError;
 use aklight_store::history::HistoryReader;
 
-use super::params::{MetadataParams, QueryParams, SeriesParams, required};
+#[cfg(test)]
+use super::params::{MetadataParams, SeriesParams};
+use super::params::{QueryParams, required};
 use super::put;
 use super::query::{put_annotations, truncated};
 

@@ -10,7 +10,9 @@ use aklight_store::history::HistoryReader;
 use axum::Json;
 use serde_json::json;
 
-use super::params::{InstantParams, QueryParams, RangeParams, required};
+#[cfg(test)]
+use super::params::{InstantParams, RangeParams};
+use super::params::{QueryParams, required};
 use super::{is_too_large, put};
 
 /// The Prometheus version that AKLight reports and imitates. Grafana uses it to decide which requests to send.

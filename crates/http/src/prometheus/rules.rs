@@ -17,7 +17,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::params::{QueryParams, RulesParams};
+use super::params::QueryParams;
+#[cfg(test)]
+use super::params::RulesParams;
 use super::put;
 use crate::api::readable_pattern;
 
