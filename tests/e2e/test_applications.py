@@ -185,6 +185,12 @@ def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluste
             return True
         first.send_signal(signal.SIGCONT)
 
+    def abort_transactions():
+        transactions = json.loads(cluster.admin("transactions", "--output=json"))
+        for transaction in transactions:
+            cluster.admin("transactions", "abort", transaction["id"], "--yes")
+        return not transactions
+
     first = start_application("quix_counter.py", "first", "exactly-once")
     counter.read("counts", "sums")
     counter.send_and_verify()
@@ -192,8 +198,7 @@ def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluste
     wait_for(has_uncommitted_results, interval=0.1)
     first.kill()
     # Quix Streams uses a new transactional id at each start, so the old transaction would be open for a minute.
-    for transaction in json.loads(cluster.admin("transactions", "--output=json")):
-        cluster.admin("transactions", "abort", transaction["id"], "--yes", check=False)
+    wait_for(abort_transactions, what="no transaction is open")
     start_application("quix_counter.py", "second", "exactly-once")
     counter.send_and_verify()
     assert counter.received == sum(map(len, counter.results.values()))

@@ -116,7 +116,7 @@ class TestFaults:
 
     def test_the_disk_is_full(self, notifications, disk):
         with outage("full disk", notifications) as is_reported:
-            run("dd", "if=/dev/zero", f"of={disk}/filler", "bs=1M", check=False)
+            assert "No space" in run("dd", "if=/dev/zero", f"of={disk}/filler", "bs=1M", fails=True)
             # The broker keeps working until the space that it has preallocated in its segments is used.
             fill = "head -c 12M /dev/urandom | base64 -w 4000 | timeout 20 aklight produce filler"
             run("docker", "exec", "aklight", "sh", "-c", fill, check=False)

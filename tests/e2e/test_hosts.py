@@ -61,7 +61,7 @@ def test_a_file_system_agrees_with_df_and_is_reported_when_it_becomes_read_only(
     wait_for(lambda: newest(broker, file_system(written))["fs_read_only"] == 1)
     assert not newest(broker, file_system(archive))
     assert "has become read-only" in run(
-        broker.cluster.program, "doctor", f"--brokers={broker.address}", f"--http={broker.url[7:]}", check=False
+        broker.cluster.program, "doctor", f"--brokers={broker.address}", f"--http={broker.url[7:]}", status=1
     )
 
 

@@ -92,7 +92,8 @@ def reference(jobs, query):
 def assert_reference_results(jobs, description, *flags):
     with timed(f"five queries {description}"):
         for query in QUERIES:
-            assert jobs.sql(*flags, "-f", SHOP / f"{query}.sql") == reference(jobs, query), query
+            with timed(f"  {query}"):
+                assert jobs.sql(*flags, "-f", SHOP / f"{query}.sql") == reference(jobs, query), query
 
 
 def create_table(name, columns, file_format, location):
@@ -430,7 +431,8 @@ def test_a_job_has_the_permissions_of_its_owner(processes, aklight, jobs_program
             assert refusal.value.code() == grpc.StatusCode.UNAVAILABLE
     for key in (viewer, bob.removeprefix("--key=")):
         with Connection(broker.port, key) as connection:
-            assert not [it for it in connection.records("jobs/#") if re.search(r"\s7001\b", it.payload)]
+            records = connection.records("jobs/#")
+            assert records and not [record for record in records if re.search(r"\s7001\b", record.payload)]
             assert connection.request("LAST|$jobs/ada/#").startswith("ERR|forbidden")
     job = jobs.write("copy.toml", "sql = 'SELECT n FROM t'\ninto = 'bank/out'")
     assert "ada (through root) may not write bank/out" in jobs.aklight("job", "run", job, ada, fails=True)
@@ -449,10 +451,15 @@ def test_a_job_has_the_permissions_of_its_owner(processes, aklight, jobs_program
 
 
 def wait_until_each_worker_has_finished_a_task(jobs):
-    wait_for_job(lambda: all(worker["done"] > 0 for worker in jobs.server()["workers"]), "both workers were used")
+    def used_workers():
+        return {worker["name"] for worker in jobs.server()["workers"] if worker["done"] > 0}
+
+    wait_for_job(lambda: used_workers() == set(jobs.running) - {"server1"}, "each worker was used")
 
 
 def test_workers_give_the_same_results(jobs):
+    # A new server has not counted the tasks of other tests.
+    jobs.run_only()
     jobs.run_only(*WITH_WORKERS)
     assert_reference_results(jobs, "on two workers")
     assert_reference_results(jobs, "on two workers, verified", "--verify")
@@ -468,15 +475,23 @@ def test_round_robin_uses_every_worker(jobs):
 
 
 def test_a_query_survives_a_killed_worker(jobs):
-    jobs.run_only(*WITH_WORKERS)
-    with timed("q2a"):
-        jobs.sql("-f", SHOP / "q2a.sql")
-    with timed("q2a with a worker killed"):
-        query = jobs.start_aklight("sql", "-f", SHOP / "q2a.sql")
-        wait_for_job(lambda: query.poll() is not None or jobs.last("jobs/status")["state"] == "running", "it runs")
-        jobs.kill("worker2")
-        output, _ = query.communicate(timeout=JOB_TIMEOUT)
-    assert (query.returncode, output) == (0, reference(jobs, "q2a"))
+    def is_running():
+        return (jobs.last("jobs/status") or {}).get("state") == "running"
+
+    # A fast query may end before the kill. Its result is checked too, but the fault must be injected again.
+    for _ in range(10):
+        jobs.run_only(*WITH_WORKERS)
+        with timed("q2a with a worker killed"):
+            query = jobs.start_aklight("sql", "-f", SHOP / "q2a.sql")
+            wait_for_job(lambda: query.poll() is not None or is_running(), "it runs")
+            jobs.kill("worker2")
+            was_running = is_running()
+            output, _ = query.communicate(timeout=JOB_TIMEOUT)
+        assert (query.returncode, output) == (0, reference(jobs, "q2a"))
+        if was_running:
+            break
+        jobs.run_only()
+    assert was_running, "each query ended before its worker was killed"
 
 
 def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):

@@ -24,6 +24,8 @@ from support.kafka_clients import admin_client, consume, consumer, create_topic,
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 # Clients send a batch uncompressed if compression does not make it smaller.
 VALUES = [f"{n:04} {'compressible ' * 8}" for n in range(500)]
+# docs/guides/kafka.md explains why these tests of librdkafka fail. 0041 does so only on an overloaded host.
+LIBRDKAFKA_FAILING = {"0041", "0052", "0077", "0081", "0085", "0092", "0103", "0109", "0115", "0119", "0129"}
 
 
 @pytest.fixture
@@ -93,7 +95,7 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
     writer, reader = producer(cluster), consumer(cluster, "edge")
     for key, value, headers in sent:
         writer.produce("edge", value, key, partition=0, headers=headers)
-    writer.flush(TIMEOUT)
+    assert writer.flush(TIMEOUT) == 0
     reader.subscribe(["^edg+"])
     records = consume(reader, 3)
     assert [(record.key(), record.value(), record.headers()) for record in records] == sent
@@ -239,6 +241,7 @@ def test_kafka_python_writes_and_reads_with_each_compression(cluster):
         reader = kafka.KafkaConsumer(*(f"p.{codec}" for codec in CODECS), **servers, **settings)
         assert sorted(next(reader).value.decode() for _ in range(len(VALUES) * 5)) == sorted(VALUES * 5)
         ends = reader.end_offsets(list(reader.assignment()))
+        assert len(ends) == 2 * len(CODECS)
         assert all(reader.position(partition) == end for partition, end in ends.items())
         reader.close()
     client = kafka.KafkaAdminClient(**servers)
@@ -431,7 +434,7 @@ def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tm
         syslog.sendall(f"<14>Jan  1 00:00:00 here test: {n}\n".encode())
         time.sleep(0.1)
         if n % 200 == 100:
-            cluster[n // 200 % 3 + 1].stop()
+            assert cluster[n // 200 % 3 + 1].stop() == 0
         elif n % 200 == 130:
             cluster[n // 200 % 3 + 1].start()
     for writer in writers:
@@ -447,7 +450,7 @@ def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tm
 
 @pytest.mark.needs_option("librdkafka")
 def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
-    """Runs each test that needs a broker, or those in the variable TESTS. docs/guides/kafka.md explains the failures.
+    """Runs each test that needs a broker, or those in the variable TESTS.
 
     The output of each test is kept in librdkafka's directory.
     """
@@ -475,3 +478,4 @@ def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
         matching = [number for number in numbers if outcomes[number] == kind]
         print(f"{len(matching)} {kind}:", *matching)
     assert "passed" in outcomes.values()
+    assert {number for number in numbers if outcomes[number] == "failed"} <= LIBRDKAFKA_FAILING

@@ -87,6 +87,7 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
     for url in (prometheus, broker.url):
         assert remote_write(url, series).status == 204
     queries = re.findall(r"^query (.*)", text, re.M)
+    assert series and queries
     recording = text[: text.index("\nquery ") + 1] + "".join(format_result(prometheus, query) for query in queries)
     if pytestconfig.getoption("record_promql"):
         RECORDED_RESULTS.write_text(recording)
@@ -106,7 +107,7 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
     for path in ("series", "labels", "label/job/values"):
         selector = {"match[]": '{__name__=~"build|odd"}'}
         expected, actual = (api(url, path, "GET", **selector)["data"] for url in (prometheus, broker.url))
-        assert sorted(actual, key=str) == sorted(expected, key=str), path
+        assert expected and sorted(actual, key=str) == sorted(expected, key=str), path
 
 
 def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(broker, application, processes, aklight):
@@ -279,6 +280,7 @@ def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, proces
     for name, queries in dashboards.items():
         comparisons = [compare(prometheus, broker.url, query, start, start + 60, 3) for query in queries]
         differences, counts, deviations = zip(*comparisons)
+        assert any(counts), f"no query of {name} has a result"
         unequal |= {query: difference for query, difference in zip(queries, differences) if difference}
         row = name, len(queries), differences.count(None), sum(map(bool, counts)), sum(counts), f"{max(deviations):.1e}"
         print(*row, sep=", ")
@@ -311,7 +313,9 @@ def test_a_large_batch_is_accepted_and_excess_series_are_rejected(start_cluster,
     def peak():
         return f"{broker.process.memory('VmHWM') >> 20} MiB at most"
 
-    first_ms, *later_ms = (export("large", 0)[0] for _ in range(1 + scaled(20)))
+    exports = [export("large", 0) for _ in range(1 + scaled(20))]
+    assert not any(response.rejected_data_points for _, response in exports)
+    first_ms, *later_ms = (milliseconds for milliseconds, _ in exports)
     print(f"10,000 points: {first_ms:.0f} ms for new series, then {statistics.median(later_ms):.0f} ms; {peak()}")
     # Fewer requests would not exceed the limit.
     requests = max(11, scaled(100))

@@ -89,7 +89,7 @@ def test_an_offline_client_misses_nothing(broker, scaled, count):
     values = "".join(f"{n:0100}\n" for n in range(count))
     kcat(broker.cluster, "-P", "-p", 0, "-t", "missed.a", input=values)
     # A new process shows the memory that the delivery needs, without what the writes have left allocated.
-    broker.stop()
+    assert broker.stop() == 0
     broker.cluster.start()
     before = peak = memory_mb(broker)
     with ThreadPoolExecutor() as pool:
@@ -205,7 +205,7 @@ def test_thousands_of_idle_connections_are_served(open_files_limit, start_cluste
         idle = memory_mb(broker)
         list(pool.map(lambda n: raw_subscribe(connections[n], f"devices/{n}/set"), range(count)))
     after = memory_mb(broker)
-    broker.request(f"PRODUCE|devices/{count - 1}/set||on")
+    assert broker.request(f"PRODUCE|devices/{count - 1}/set||on").startswith("ACK")
     assert connections[-1].recv(99).endswith(b"on")
     print(f"{before:.0f} MB before, {idle:.0f} MB with {count} sessions, {after:.0f} MB with a subscription each")
 
@@ -230,7 +230,7 @@ def test_expired_sessions_leave_no_state(broker, scaled, count, expiry_seconds, 
     # The broker returns memory to the system only after a pause.
     time.sleep(scaled(settle_seconds))
     after = memory_mb(broker)
-    broker.stop()
+    assert broker.stop() == 0
     (checkpoint,) = broker.data_dir.glob("metadata.log/checkpoint*")
     assert b"once-" not in checkpoint.read_bytes()
     print(f"{stored} sessions after {scaled(count)} connections, then 0; {before:.0f}, {peak:.0f} and {after:.0f} MB")
@@ -251,6 +251,7 @@ def test_the_suite_of_eclipse_paho_passes(start_cluster, pytestconfig):
             except (AssertionError, subprocess.TimeoutExpired):
                 failed.append(name)
     print(f"{len(passed)} passed; failed: {failed}")
+    assert passed
     # These two expect that an unauthenticated client lacks one permission.
     assert failed == ["test_subscribe_failure"] * 2
 

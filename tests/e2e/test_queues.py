@@ -298,6 +298,10 @@ def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start
         nemesis.run(messages)
     finally:
         nemesis.close()
+    # A process that has raised an exception has the status 1.
+    assert {process.exitcode for process in nemesis.processes} <= {0, -signal.SIGKILL}
+    assert all(nemesis.faults[fault] for fault in ("brokers killed", "workers killed", "workers paused"))
+
     history = History(cluster.directory)
     by_attempts = collections.Counter(max(d.attempt for d in attempts) for attempts in history.deliveries.values())
     dead_letters = sum(any(d.queue for d in attempts) for attempts in history.deliveries.values())

@@ -177,8 +177,9 @@ def test_one_account_cannot_hurt_another(start_cluster, processes, aklight, scal
             return [alert for text in receiver.texts("") for alert in json.loads(text)["alerts"]]
 
         print(*refusals.values(), sep="\n")
-        assert "queue hog holds" in refusals.pop("queue_bytes", "queue hog holds")
-        assert all("hog has used its quota of the" in text for text in refusals.values())
+        for resource in ("connections", *resources):
+            expected = "queue hog holds" if resource == "queue_bytes" else "hog has used its quota of the"
+            assert expected in refusals[resource]
         wait_for(lambda: any(it["rule"] == "quota-exceeded" and "hog" in it["text"] for it in alerts()))
         assert any("a flood of alerts from web1" in it["text"] for it in alerts())
         assert sum("/web1/" in it["topic"] for it in alerts()) < 1000

@@ -158,8 +158,8 @@ def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_mut
     (installation.rules / "joins.yml").write_text(FAILING_RULES.replace("> 50", "> 60"))
     consumer.send_signal(signal.SIGHUP)
     wait_for(lambda: "> 60" in installation.rule("Hot").get("query", ""))
-    wait_for(lambda: "rule Hot cannot be evaluated" in installation.cluster.admin("doctor", check=False))
-    consumer.stop()
+    wait_for(lambda: "rule Hot cannot be evaluated" in installation.cluster.admin("doctor", status=1))
+    assert consumer.stop() == 0
     installation.start_consumer("another host")
     wait_for_evaluations()
     assert [installation.rule(name)["state"] for name in names] == ["firing", "firing"]

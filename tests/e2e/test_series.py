@@ -143,10 +143,10 @@ def test_a_week_of_samples_gives_the_results_of_prometheus(processes, aklight, t
     assert f" {samples} samples compared" in run(aklight, "debug", "verify", f"--brokers={cluster.addresses}", login)
 
     for broker in cluster:
-        broker.stop()
+        assert broker.stop() == 0
     block = max(block_files(second), key=lambda path: path.stat().st_size)
     block.write_bytes(bytes(100) + block.read_bytes()[100:])
-    assert block.name in run(aklight, "debug", "verify", second.data_dir, check=False)
+    assert block.name in run(aklight, "debug", "verify", second.data_dir, status=1)
     cluster.start()
     everything = dict(query='count_over_time({job="shop"}[8d]) + stddev_over_time({job="shop"}[8d]) > 0', time=end)
     wait_for(
@@ -163,7 +163,7 @@ def test_a_backup_has_the_blocks_and_the_head(start_cluster, aklight, tmp_path):
         if age_days:
             broker.http("/api/series/flush", b"")
     run(aklight, "backup", tmp_path / "backup.tar.gz", f"--dir={broker.data_dir}")
-    broker.stop()
+    assert broker.stop() == 0
     broker.data_dir = tmp_path / "restored"
     run(aklight, "restore", tmp_path / "backup.tar.gz", f"--dir={broker.data_dir}")
     assert block_files(broker)

@@ -42,8 +42,12 @@ def test_a_secret_is_encrypted_and_survives_the_loss_of_a_broker_and_a_new_clust
             assert connection.request("SETTINGS|channels").startswith("ERR|forbidden")
     with Connection(cluster[1].port, cluster.add_key("app", "--permission=write metrics/#")) as connection:
         assert connection.request("SETTINGS|targets/web1").startswith("ERR|forbidden")
-    consumer.stop()
-    assert not run("grep", "--recursive", "--files-with-matches", SECRET, cluster.directory, check=False)
+    assert consumer.stop() == 0
+    # A running broker might delete a file during the search.
+    for broker in cluster:
+        broker.kill()
+    run("grep", "--recursive", "--files-with-matches", SECRET, cluster.directory, status=1)
+    cluster.start()
 
     def secret(*arguments):
         return run(cluster.program, "secret", *arguments, f"--cluster-secret-file={cluster.secret_file}")
@@ -86,7 +90,7 @@ def test_a_join_token_works_once_and_only_for_its_host_and_its_cluster(start_clu
         producer = processes.start("producer", *command("first"))
         wait_for(lambda: last_seen() > before)
         assert "died" not in producer.output()
-        producer.stop()
+        assert producer.stop() == 0
     assert "the join token was used" in run(*command("second"), fails=True)
     key = (tmp_path / "first/join.key").read_text().split()[1]
     assert (tmp_path / "first/join.key").stat().st_mode & 0o007 == 0
@@ -123,7 +127,7 @@ def test_replies_on_whatsapp_work_once_and_only_from_a_recipient(start_cluster):
         assert "muted_until" not in alert()
 
         # A consumer on another host takes over.
-        consumer.stop()
+        assert consumer.stop() == 0
         start_consumer(cluster, "elsewhere", env)
         twilio.receive(recipient, "mute 2h")
         wait_for(lambda: abs(alert().get("muted_until", 0) - data.now_ms() - 2 * data.HOUR) < 120_000)

@@ -212,7 +212,7 @@ def test_a_supervised_celery_worker_continues_after_a_restart_of_the_broker(clus
     try:
         square.delay(str(tmp_path), 1)
         wait_for(lambda: has_run(1))
-        cluster[1].stop()
+        assert cluster[1].stop() == 0
         cluster[1].start()
         cluster.wait_until_ready()
         square.delay(str(tmp_path), 2)

@@ -118,7 +118,7 @@ def test_old_records_and_samples_move_to_s3_and_an_outage_loses_nothing(processe
     cluster[3].start(env=s3.env)
     produce(cluster[1], range(count, count + 200))
     wait_for(lambda: results(query(cluster[1], "max(aklight_object_store_failing) == 1")))
-    assert "cannot use the object store" in cluster.admin("doctor", check=False)
+    assert "cannot use the object store" in cluster.admin("doctor", status=1)
     cluster.wait_until_ready()
     assert cluster[3].listing(f"FETCH|logs|0|{partition(cluster[1])['id']}|1|0")[0].startswith("ERR|unavailable")
     assert "object store" in query(cluster[3])["error"]

@@ -460,16 +460,22 @@ def test_a_failed_request_is_retried(page):
     page.errors.clear()
 
 
-def test_the_page_reconnects_after_a_crash_of_the_broker(page, broker):
+def test_the_page_reconnects_after_a_crash_of_the_broker(context, broker):
+    with data.live_samples(broker):
+        page = open_page(context, broker.url)
+        expect(page.locator(CONTAINER_ROWS)).to_have_count(len(data.CONTAINERS))
+        expect_connection(page, "live")
+
     broker.kill()
     expect_connection(page, "reconnecting")
     expect(page.locator("#notice")).to_be_visible()
-    broker.start()
+
+    broker.cluster.start()
     expect_connection(page, "live")
     expect(page.locator("#notice")).to_be_hidden()
-    wait_for_js(page, f"{TABLE_TEXT} !== {json.dumps(page.evaluate(TABLE_TEXT))}")
+    with data.live_samples(broker, [SHORT_LIVED]):
+        expect(row(page, "short-lived")).to_be_visible()
     assert not unexpected_errors(page, RECONNECT_ERRORS)
-    page.errors.clear()
 
 
 def test_tabs_beyond_the_connection_limit_stay_live(page, broker):

@@ -9,14 +9,15 @@ from pathlib import Path
 from support.wait import TIMEOUT
 
 
-def run(*command, check=True, fails=False, timeout=600, **options):
+def run(*command, status=0, check=True, fails=False, timeout=600, **options):
     """Runs a command, and returns its standard output. `options` are those of `subprocess.run`.
 
-    With `fails`, the command must fail, and its standard error is returned. With `check=False`, any status is accepted.
+    The command must exit with `status`. With `fails`, it must fail, and its standard error is returned. With
+    `check=False`, any status is accepted.
     """
     result = subprocess.run([*map(str, command)], capture_output=True, text=True, timeout=timeout, **options)
-    is_expected = not check or (result.returncode != 0) == fails
-    assert is_expected, f"{command} exited with {result.returncode}: {result.stdout}{result.stderr}"
+    is_expected = result.returncode != 0 if fails else result.returncode == status
+    assert is_expected or not check, f"{command} exited with {result.returncode}: {result.stdout}{result.stderr}"
     return result.stderr if fails else result.stdout
 
 

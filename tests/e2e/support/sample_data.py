@@ -5,7 +5,7 @@ import math
 import random
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 
 from support.network import Connection
@@ -237,9 +237,7 @@ def live_samples(broker, containers=CONTAINERS):
 
     def run():
         while not stopped.wait(1 - time.time() % 1):
-            # A test may be restarting the broker.
-            with suppress(OSError):
-                send(broker, records_at(now_ms(), list(containers)) + consumer_status())
+            send(broker, records_at(now_ms(), list(containers)) + consumer_status())
 
     thread = threading.Thread(target=run)
     thread.start()
