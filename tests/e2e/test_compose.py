@@ -1,19 +1,21 @@
-"""Tests docker-compose.yml, from `up --build` to a WhatsApp notification. The tests depend on their order.
+"""Tests docker-compose.yml, from `up --build` to a WhatsApp notification.
 
-They restart and kill every broker, and compare the records that the consumer processed with those in the log.
+The tests share the deployment. They restart and kill every broker, and compare the records that the consumer processed
+with those in the log.
 """
 
+import contextlib
 import json
 import re
 import threading
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from itertools import pairwise
 
 import pytest
 
 from support import Connection, run, wait_for
-from support.compose import BROKERS, FIRING, HOST_TOPICS, METRICS, RESOLVED, ClusterProject
+from support.compose import BROKERS, FIRING, HOST_TOPICS, RESOLVED, ClusterProject
 from support.twilio import NO_RESPONSE, OUTSIDE_WINDOW, FakeTwilio
 
 # test_readme.py runs the same deployment for every change, with fewer faults.
@@ -28,14 +30,12 @@ UNAVAILABLE_SECONDS_MAX = 8
 FAILOVER_SECONDS_MAX = 30
 # How long all brokers are down: long enough that many samples are spooled.
 OUTAGE_SECONDS = 10
-# On a busy host, `./stress cpu 30` may get too little CPU time to trigger the alert, and is run again.
-STRESS_ATTEMPTS = 3
 CPU_ALERT = "stress1: CPU use"
 
 
 @pytest.fixture(scope="module")
 def twilio(host_address):
-    with FakeTwilio(host_address, [429, 500, NO_RESPONSE]) as server:
+    with FakeTwilio(host_address) as server:
         yield server
 
 
@@ -43,16 +43,48 @@ def twilio(host_address):
 def project(oldest_compose, new_checkout, twilio):
     with ClusterProject(oldest_compose, new_checkout(), "aklight-e2e-compose", env=twilio.env) as project:
         project.start()
+        project.login_link()
+        logs = [project.logs(service, "-t") for service in ("keys", "login", *SERVICES)]
+        project.startup_log = sorted(line for log in logs for line in log.splitlines())
         yield project
 
 
 @pytest.fixture(autouse=True)
-def restart_after_failure(request, project):
-    """Starts the brokers that a failed test has stopped, so that the next tests do not fail because of it."""
-    failures = request.session.testsfailed
-    yield
-    if request.session.testsfailed > failures:
-        project.docker("start", *BROKERS)
+def running_services(project):
+    """Starts the services that another test has stopped, and waits for new samples of both producers."""
+    before = len(project.consumed())
+    project.docker("start", *SERVICES)
+    project.wait_until_in_sync()
+    wait_for(lambda: HOST_TOPICS <= {topic for _, _, topic in project.consumed()[before:]}, what="new samples")
+
+
+@pytest.fixture
+def stress(project, twilio):
+    """Starts stress1, and waits until the load at its start and the alert about it have ended."""
+    project.compose("--profile=stress", "up", "--detach", "--build", "--no-deps", "stress1")
+    wait_for(lambda: any(topic == "metrics/docker/stress1/cpu" for _, _, topic in project.consumed()))
+    wait_for(lambda: "./stress cpu" not in project.exec("stress1", "ps", "-eo", "args"), interval=1)
+    wait_for(lambda: len(project.alerts(RESOLVED, CPU_ALERT)) == len(project.alerts(FIRING, CPU_ALERT)))
+    wait_for(lambda: notified_states(twilio)[-1:] != ["FIRING"], what=lambda: twilio.posts)
+
+
+@contextlib.contextmanager
+def stress_load(project, mode, megabytes=""):
+    """Runs `./stress` in stress1 until the end of the block."""
+    pid = project.exec("stress1", "sh", "-c", f"./stress {mode} 3600 {megabytes} >/dev/null 2>&1 & echo $!")
+    try:
+        yield
+    finally:
+        project.exec("stress1", "sh", "-c", f"kill {pid}")
+
+
+def notified_states(twilio):
+    """Returns the state in each notification about `CPU_ALERT` that was accepted."""
+    alerts = []
+    for form in twilio.accepted():
+        # A notification about several alerts has a line for each.
+        alerts += re.findall(r"(?m)^(?:FIRING|RESOLVED) \[.*", form["Body"]) or [form["Body"]]
+    return ["RESOLVED" if "RESOLVED" in alert else "FIRING" for alert in alerts if CPU_ALERT in alert]
 
 
 class Load:
@@ -84,7 +116,7 @@ class Load:
 
     def stop(self):
         self.stopped.set()
-        self.thread.join(20)
+        self.thread.join()
 
     def assert_acknowledged_records_are_stored(self):
         """Stops the load. Every broker must have each record at the offset that its ACK names."""
@@ -107,8 +139,8 @@ def load(project):
 
 @pytest.fixture
 def since_ms():
-    """A Unix time shortly before the test."""
-    return time.time() * 1000 - 5000
+    """The Unix time at the start of the test."""
+    return time.time() * 1000
 
 
 def fetch(broker, pattern="metrics/docker/#"):
@@ -146,9 +178,9 @@ def assert_no_sample_is_lost(project, since_ms, late_min=0):
     """
 
     def complete_series():
-        series = defaultdict(list)
+        series = {topic: [] for topic in HOST_TOPICS}
         for record in fetch(project.brokers[0], "metrics/docker/+/+").values():
-            if record.topic.rsplit("/", 1)[1] in METRICS:
+            if record.topic in series:
                 series[record.topic].append(json.loads(record.payload))
         for topic, samples in series.items():
             samples[:] = [sample for sample in samples if sample["ts"] >= since_ms]
@@ -168,31 +200,32 @@ def wait_for_samples(project, count, timeout):
     wait_for(lambda: len(project.consumed()) > before + count, timeout, what="new samples", interval=0.5)
 
 
-def test_the_consumer_logs_the_samples_of_both_producers(project):
-    wait_for(lambda: HOST_TOPICS <= {topic for _, _, topic in project.consumed()}, 60)
-
-
 def test_every_container_is_healthy(project):
     for service in SERVICES:
         wait_for(lambda: project.inspect(service, "{{.State.Health.Status}}") == "healthy", 60, what=service)
 
 
-def test_the_last_line_of_the_log_is_a_link_that_logs_in_once(project):
-    link = project.login_link()
-    url, token = link.split("#login=")
-    assert url == f"http://localhost:{project.brokers[0].http_port}/"
+def test_the_last_line_of_the_log_at_the_start_is_a_login_link(project):
     # Samples are logged all the time. A busy host may cause alerts and warnings at any time.
-    lines = [line for service in ("keys", "login", *SERVICES) for line in project.logs(service, "-t").splitlines()]
-    lines = sorted(line for line in lines if not re.search(r"\(p\d+@\d+\)|THRESHOLD|RESOLVED|WARN|is alive", line))
-    assert lines[-1].endswith(link), "\n".join(lines[-10:])
-    project.wait_until_in_sync()
+    ignored = r"\(p\d+@\d+\)|THRESHOLD|RESOLVED|WARN|is alive"
+    lines = [line for line in project.startup_log if not re.search(ignored, line)]
+    assert re.search(r"#login=\S+$", lines[-1]), "\n".join(lines[-10:])
+
+
+def test_the_link_in_the_log_logs_in_once(project):
+    # The first link may have expired.
+    first = project.login_link()
+    project.docker("restart", "login")
+    wait_for(lambda: project.login_link() != first, what="a new link")
+
+    url, token = project.login_link().split("#login=")
+    assert url == f"http://localhost:{project.brokers[0].http_port}/"
     responses = [broker.http("/auth/link", json={"token": token}, key=None, check=False) for broker in project.brokers]
     assert [response.status for response in responses] == [200, 401, 401]
     assert project.brokers[1].http("/cluster", key=responses[0].json()["access_token"]).status == 200
 
 
 def test_the_brokers_form_one_cluster_that_rejects_fault_injection(project):
-    project.wait_until_in_sync()
     views = [broker.http("/cluster").json() for broker in project.brokers]
     assert len({view["cluster"] for view in views}) == 1
     for view in views:
@@ -340,54 +373,43 @@ def test_killing_all_brokers_at_once_loses_no_record(project, since_ms, load):
     assert_consumed_exactly_once(project)
 
 
-def test_cpu_load_fires_an_alert_that_resolves_afterwards(project):
-    def count(state):
-        return len(project.alerts(state, CPU_ALERT))
+@pytest.mark.usefixtures("stress")
+def test_cpu_load_fires_an_alert_that_reaches_whatsapp_once_despite_429_500_and_a_timeout(project, twilio):
+    alerts_before = len(project.alerts(FIRING, CPU_ALERT))
+    twilio.posts.clear()
+    twilio.faults = [429, 500, NO_RESPONSE]
+    with stress_load(project, "cpu"):
+        wait_for(lambda: "FIRING" in notified_states(twilio), 120, what=lambda: twilio.posts)
+    wait_for(lambda: notified_states(twilio)[-1] == "RESOLVED", 120, what=lambda: twilio.posts)
 
-    project.compose("--profile=stress", "up", "--detach", "--build", "--no-deps", "stress1")
-    wait_for(lambda: any(topic == "metrics/docker/stress1/cpu" for _, _, topic in project.consumed()), 60)
-    # The load at the start of stress1 triggers an alert, unless a busy host keeps it below the threshold.
-    wait_for(lambda: "./stress cpu" not in project.exec("stress1", "ps", "-eo", "args"), 60, interval=1)
-    wait_for(lambda: count(RESOLVED) == count(FIRING), 60)
-    before = count(FIRING)
-    for _ in range(STRESS_ATTEMPTS):
-        project.exec("stress1", "./stress", "cpu", "30")
-        if count(FIRING) > before:
-            break
-    wait_for(lambda: count(FIRING) > before, 5)
-    wait_for(lambda: count(RESOLVED) == count(FIRING), 60)
-
-
-def test_the_alert_reaches_whatsapp_once_despite_429_500_and_a_timeout(project, twilio):
-    def states():
-        alerts = []
-        for form in twilio.accepted():
-            # A notification about several alerts has a line for each.
-            alerts += re.findall(r"(?m)^(?:FIRING|RESOLVED) \[.*", form["Body"]) or [form["Body"]]
-        return ["RESOLVED" if "RESOLVED" in alert else "FIRING" for alert in alerts if CPU_ALERT in alert]
-
-    wait_for(lambda: states()[-1:] == ["RESOLVED"], 120, what=lambda: twilio.posts)
     first = twilio.posts[0]
     assert (first.form["To"], first.form["From"]) == ("whatsapp:+34600000001", "whatsapp:+14155238886")
     assert first.path == "/2010-04-01/Accounts/ACfake/Messages.json"
     assert first.authorization == "Basic QUNmYWtlOnNlY3JldA=="
     assert not twilio.faults
+
+    alerts = len(project.alerts(FIRING, CPU_ALERT))
+    assert len(project.alerts(RESOLVED, CPU_ALERT)) == alerts
     # There may be fewer notifications than alerts: none is sent if the alert changes again while it is pending.
-    notified = states()
-    assert notified == (["FIRING", "RESOLVED"] * len(project.alerts(FIRING, CPU_ALERT)))[: len(notified)], twilio.posts
+    notified = notified_states(twilio)
+    assert notified == (["FIRING", "RESOLVED"] * (alerts - alerts_before))[: len(notified)], twilio.posts
 
 
-def test_a_permanently_rejected_notification_is_logged_and_dead_lettered(project, twilio):
-    twilio.outcome = OUTSIDE_WINDOW
-    # The alert fires after 5 s, and its notification waits 5 s more. A shorter load would send nothing.
-    project.exec("stress1", "./stress", "memory", "20", "600")
-    wait_for(lambda: project.alerts(FIRING, "stress1: memory use"), 20)
-    wait_for(lambda: "63016" in project.logs("consumer1"), 60)
-    dead_letters = wait_for(lambda: project.exec("consumer1", "cat", "/app/offsets/alerts.dead"), 30)
-    assert "metrics/docker/stress1/memory" in dead_letters and "63016" in dead_letters
+@pytest.mark.usefixtures("stress")
+def test_a_permanently_rejected_notification_is_logged_and_dead_lettered(project, twilio, monkeypatch):
+    def dead_letters():
+        return project.exec("consumer1", "cat", "/app/offsets/alerts.dead")
+
+    monkeypatch.setattr(twilio, "outcome", OUTSIDE_WINDOW)
+    with stress_load(project, "memory", 600):
+        wait_for(lambda: project.alerts(FIRING, "stress1: memory use"))
+        wait_for(lambda: "63016" in project.logs("consumer1"))
+        wait_for(lambda: "metrics/docker/stress1/memory" in dead_letters())
+    assert "63016" in dead_letters()
     wait_for_samples(project, 0, 20)
 
 
+@pytest.mark.usefixtures("stress")
 def test_every_container_exits_cleanly_on_sigterm(project):
     project.compose("--profile=stress", "stop")
     for service in ("keys", "login", "stress1", *SERVICES):

@@ -1,7 +1,7 @@
 """Checks that the web UI, `top`, the consumer and PromQL report deploy/docker/sample-containers.yml correctly.
 
-Those containers run beside docker-compose.yml, and each has a different problem, or none. The tests depend on their
-order. With `--screenshots docs/pictures`, the pictures of the README are taken at the end.
+Those containers run beside docker-compose.yml, and each has a different problem, or none. With
+`--screenshots docs/pictures`, the pictures of the README are taken at the end.
 """
 
 import json
@@ -10,7 +10,7 @@ import re
 import shlex
 import time
 import urllib.parse
-import warnings
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -82,12 +82,21 @@ def project(oldest_compose, new_checkout):
         yield project
 
 
+def enable_disk_accounting():
+    """With cgroup v1, some kernels count the writes to a disk only after a container had a limit for it."""
+    disks = [f"/dev/{device.parent.name}" for device in Path("/sys/block").glob("*/device")]
+    limits = [f"--device-write-bps={disk}:1gb" for disk in disks]
+    run("docker", "run", "--rm", "--network=none", *limits, "debian:bookworm-slim", "true")
+
+
 @pytest.fixture(scope="module")
 def samples(oldest_compose, project):
+    enable_disk_accounting()
     # A longer project name would be truncated in `top`.
     with Project(oldest_compose, ROOT, "akl-e2e", "deploy/docker/sample-containers.yml") as samples:
         samples.started = time.time()
         samples.start()
+        wait_for_intended_states(samples)
         yield samples
 
 
@@ -95,15 +104,6 @@ def samples(oldest_compose, project):
 def names(samples):
     """The name of each sample container, by its service."""
     return {service: samples.container(service) for service in [*EXPECTED_ROWS, "private"]}
-
-
-@pytest.fixture(scope="module")
-def counts_writes(names):
-    """Whether the kernel counts disk writes. With cgroup v1, some do so only after a container had a disk limit."""
-    if run("docker", "stats", "--no-stream", "--format={{.BlockIO}}", names["writer"]).split("/")[1].strip() != "0B":
-        return True
-    warnings.warn("this kernel does not count what containers write, so that is not checked", stacklevel=1)
-    return False
 
 
 @pytest.fixture(scope="module")
@@ -118,25 +118,17 @@ def top(project, aklight, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def page(project, samples, names, top, screenshots, tmp_path_factory):
+def logged_in_context(project, samples, names, top, screenshots, tmp_path_factory):
+    fragment = re.search(r"#login=\S+", project.exec("broker1", "aklight", "login-link"))[0]
+    url = f"http://localhost:{project.brokers[0].http_port}/"
     with browser.launch() as context:
-        page = browser.open_page(context, project.login_link())
+        page = browser.open_page(context, url + fragment)
         expect_connection(page, "live")
-        # Records every state that the table shows, because some are shown only for a second.
-        page.evaluate("""() => {
-            window.states = {};
-            const record = () => document.querySelectorAll('.containers tbody tr:not(.group)').forEach((row) => {
-                const name = row.querySelector('a').textContent;
-                (window.states[name] ??= new Set()).add(row.querySelector('td.state').innerText);
-            });
-            const changes = { subtree: true, childList: true, characterData: true };
-            new MutationObserver(record).observe(document.querySelector('main'), changes);
-        }""")
-        yield page
+        page.close()
+        yield context
         if screenshots:
             # After this time, the lines in charts of five minutes reach from edge to edge.
             time.sleep(max(0, samples.started + 330 - time.time()))
-            url = f"http://localhost:{project.brokers[0].http_port}/"
             browser.screenshot_views(context, url, screenshots, {"leaky": f"#/c/producer1/{names['leaky']}"})
             with open_top(top, tmp_path_factory.mktemp("tmux")) as terminal:
                 # Rates and charts need a few frames.
@@ -145,6 +137,16 @@ def page(project, samples, names, top, screenshots, tmp_path_factory):
                 open_container_in_top(terminal, names["leaky"], "oom")
                 time.sleep(3)
                 terminal.screenshot(context, screenshots / "top-container.png")
+
+
+@pytest.fixture
+def page(project, logged_in_context):
+    """A new tab with the overview."""
+    with browser.open_page(logged_in_context, f"http://localhost:{project.brokers[0].http_port}/") as page:
+        expect_connection(page, "live")
+        wait_for_js(page, f"{ROWS}.length > {len(EXPECTED_ROWS)}")
+        yield page
+        assert not browser.unexpected_errors(page, browser.RECONNECT_ERRORS)
 
 
 def open_top(top, directory):
@@ -189,7 +191,7 @@ def parse_top_row(row):
     return Row(state, *(row[field] for field in fields), row["restarts"])
 
 
-def assert_rows(read_rows, names, counts_writes):
+def assert_rows(read_rows, names):
     """Waits until each container has its expected `Row` among those that `read_rows` returns by name."""
 
     def has_expected_row(service):
@@ -201,8 +203,7 @@ def assert_rows(read_rows, names, counts_writes):
         return True
 
     for service in EXPECTED_ROWS:
-        if service != "writer" or counts_writes:
-            wait_for(lambda: has_expected_row(service), DISPLAY_SECONDS, what=service, interval=0.5)
+        wait_for(lambda: has_expected_row(service), DISPLAY_SECONDS, what=service, interval=0.5)
     assert names["private"] not in read_rows()
 
 
@@ -212,8 +213,7 @@ def query(project, promql):
     return [(series["metric"], float(series["value"][1])) for series in response.json()["data"]["result"]]
 
 
-@pytest.mark.usefixtures("page")
-def test_docker_reports_the_intended_states(samples, names):
+def wait_for_intended_states(samples):
     def has_intended_states():
         assert int(samples.inspect("flapping", "{{.RestartCount}}")) >= 3
         for health in ("unhealthy", "healthy"):
@@ -222,25 +222,35 @@ def test_docker_reports_the_intended_states(samples, names):
 
     def exit_codes():
         period = [f"--since={samples.started:.3f}", f"--until={time.time():.3f}"]
-        filters = [f"--filter=container={names['leaky']}", "--filter=event=die"]
+        filters = [f"--filter=container={samples.container('leaky')}", "--filter=event=die"]
         return run("docker", "events", *period, *filters, "--format={{.Actor.Attributes.exitCode}}").split()
 
     wait_for(lambda: "137" in exit_codes(), 180, interval=2)
     wait_for(has_intended_states, 180, interval=2)
 
 
-def test_the_web_ui_shows_each_container(page, names, counts_writes):
+def test_the_web_ui_shows_each_container(page, names):
     def read_rows():
         return {name: parse_web_ui_row(cells) for name, cells in container_table(page).items()}
 
-    assert_rows(read_rows, names, counts_writes)
+    # Records every state that the table shows, because some are shown only for a second.
+    page.evaluate("""() => {
+        window.states = {};
+        const record = () => document.querySelectorAll('.containers tbody tr:not(.group)').forEach((row) => {
+            const name = row.querySelector('a').textContent;
+            (window.states[name] ??= new Set()).add(row.querySelector('td.state').innerText);
+        });
+        const changes = { subtree: true, childList: true, characterData: true };
+        new MutationObserver(record).observe(document.querySelector('main'), changes);
+    }""")
+    assert_rows(read_rows, names)
     table = container_table(page)
     assert "of 0.2 CPU" in table[names["limited"]]["cpu"]
     assert "of 0.05 CPU" in table[names["throttled"]]["cpu"]
     assert "throttled" in table[names["throttled"]]["state"]
     # An engine may restart a container within a tenth of a second. The web UI then shows an exit, and no restart.
     for service, pattern in (("leaky", "OOM-killed"), ("flapping", "restarting|exited")):
-        wait_for_js(page, f"[...window.states['{names[service]}']].some(text => /{pattern}/.test(text))", 120)
+        wait_for_js(page, f"[...window.states['{names[service]}']].some(text => /{pattern}/.test(text))", ALERT_SECONDS)
 
 
 @pytest.mark.parametrize(("column", "field", "share"), [("memory", "MemUsage", 0.9), ("cpu", "CPUPerc", 0.5)])
@@ -324,11 +334,11 @@ def test_the_web_ui_reconnects_after_its_broker_was_killed(project, page):
         expect(page.locator("#notice")).to_be_visible()
     finally:
         project.docker("start", "broker1")
+        project.wait_until_in_sync()
     expect_connection(page, "live", 2 * DISPLAY_SECONDS)
     expect(page.locator("#notice")).to_be_hidden()
     before = container_table(page)
     wait_for(lambda: container_table(page) != before, DISPLAY_SECONDS, what="the values change again")
-    assert not browser.unexpected_errors(page, browser.RECONNECT_ERRORS)
 
 
 @pytest.mark.parametrize(
@@ -342,16 +352,18 @@ def test_the_consumer_fires_an_alert(project, names, rule, service, pattern):
 
 
 def test_the_consumer_fires_no_alert_for_healthy_or_excluded_containers(project, names):
+    # This rule waits longest before it fires.
+    wait_for(lambda: project.alerts(FIRING, f"container-throttled: {names['throttled']}"), ALERT_SECONDS)
     for service in ("idle", "healthy", "done"):
         assert not project.alerts(FIRING, f": {names[service]} on producer1")
     assert names["private"] not in project.logs("consumer1")
 
 
-def test_top_shows_each_container(top, names, counts_writes):
+def test_top_shows_each_container(top, names):
     def read_rows():
         return {row["name"]: parse_top_row(row) for row in json.loads(run(*top, "--once", "--output=json"))}
 
-    assert_rows(read_rows, names, counts_writes)
+    assert_rows(read_rows, names)
     table = run(*top, "--once")
     for service, text in (("crashed", "exited 3"), ("unhealthy", "unhealthy"), ("limited", "/ 128M")):
         assert re.search(rf"(?m)^{re.escape(names[service])} .* {text}", table), table
@@ -363,14 +375,15 @@ def test_live_top_shows_how_a_container_exited(top, names, tmp_path):
         open_container_in_top(terminal, names["leaky"], "exit code 137, OOM-killed", "oom")
 
 
-def test_each_query_of_the_grafana_dashboard_has_values(project, names, counts_writes):
+def test_each_query_of_the_grafana_dashboard_has_values(project, names):
     dashboard = json.loads((ROOT / "deploy/grafana/aklight.json").read_text())
-    for promql in (target["expr"] for panel in dashboard["panels"] for target in panel["targets"]):
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
+    assert queries
+    for promql in queries:
         for variable, value in (("$host", "producer1"), ("$container", ".*"), ("$__rate_interval", "1m")):
             promql = promql.replace(variable, value)
-        if counts_writes or "container_fs_" not in promql:
-            # Without its default, a query with a wrong name finds nothing.
-            wait_for(lambda: query(project, promql.removesuffix(" or vector(0)")), DISPLAY_SECONDS, what=promql)
+        # Without its default, a query with a wrong name finds nothing.
+        wait_for(lambda: query(project, promql.removesuffix(" or vector(0)")), DISPLAY_SECONDS, what=promql)
     ((_, memory),) = query(project, f'container_memory_working_set_bytes{{name="{names["limited"]}"}}')
     assert 80 * MIB < memory < 100 * MIB
 

@@ -149,7 +149,8 @@ def test_metrics_are_tables_and_late_samples_are_found(jobs):
     jobs.produce("alerts/hot/metrics/docker/m1/web/cpu", [payload(rule="hot", state="firing", limit="> 9")])
     for query, expected in [
         (
-            "container, max(value) from metrics.cpu where time > now() - interval '1 hour' group by 1 order by 2 desc",
+            "container, max(value) from metrics.cpu where producer = 'm1' and time > now() - interval '1 hour' "
+            "group by 1 order by 2 desc",
             [[None, 70], ["web", 30], ["db", 5]],
         ),
         ("value from metrics.cpu where container = 'web' and time < now() - interval '1 hour'", [[90]]),
@@ -158,7 +159,7 @@ def test_metrics_are_tables_and_late_samples_are_found(jobs):
         ("town, value from metrics.shop", [["Ipoh", 3]]),
         ("metric, job, label_value, value from metrics.series where metric = 'up'", [["up", "shop", "x", 7]]),
         ("metric from metrics.series where job = 'shop' and isnan(value)", [["odd"]]),
-        ("container, event, exit_code from events", [["web", "die", 137]]),
+        ("container, event, exit_code from events where producer = 'm1'", [["web", "die", 137]]),
         ("rule, state, container from alerts where producer = 'm1'", [["hot", "firing", "web"]]),
     ]:
         assert [list(row.values()) for row in jobs.rows(f"select {query}")] == expected, query
