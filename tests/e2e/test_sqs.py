@@ -1,11 +1,11 @@
-"""Tests the SQS API of three brokers with boto3, the AWS CLI, Celery, and the unchanged SQS tests of moto."""
+"""Tests the SQS API with boto3, the AWS CLI, Celery, and the unchanged SQS tests of moto."""
 
 import base64
 import hashlib
 import json
 import os
-import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from xml.etree import ElementTree
 
@@ -40,6 +40,18 @@ MOTO_FAILING = {
     # It expects the server at localhost:5000.
     "test_get_queue_with_prefix",
 }
+# These tests sleep, and then allow the broker a second at most. The tests of timeouts below wait for the same events.
+MOTO_TIMED = {
+    "test_batch_change_message_visibility_on_old_message",
+    "test_change_message_visibility",
+    "test_change_message_visibility_on_old_message",
+    "test_change_message_visibility_on_visible_message",
+    "test_fifo_send_message_when_same_group_id_is_in_dlq",
+    "test_message_becomes_inflight_when_received",
+    "test_message_delay_is_more_than_15_minutes",
+    "test_message_retention_period",
+    "test_receive_message_that_becomes_visible_while_long_polling",
+}
 # moto's own fixture gets the account from the service STS.
 MOTO_CONFTEST = """
 import pytest
@@ -47,7 +59,22 @@ import pytest
 @pytest.fixture
 def account_id():
     return "123456789012"
+
+def pytest_collection_modifyitems(items):
+    items[:] = [item for item in items if item.name not in {omitted}]
 """
+
+
+def aws_variables(broker):
+    return {
+        "AWS_ACCESS_KEY_ID": "any",
+        "AWS_SECRET_ACCESS_KEY": "any",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_ENDPOINT_URL": broker.url,
+        "CELERY_BROKER_URL": broker.url.replace("http://", "sqs://any:any@"),
+        "no_proxy": "127.0.0.1",
+    }
 
 
 @pytest.fixture(scope="module")
@@ -56,17 +83,8 @@ def cluster(module_processes, aklight):
     cluster = Cluster(module_processes, aklight, 3).start()
     # The first queue is created only after every broker has reported its format version.
     wait_for(lambda: cluster[1].request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
-    variables = {
-        "AWS_ACCESS_KEY_ID": "any",
-        "AWS_SECRET_ACCESS_KEY": "any",
-        "AWS_DEFAULT_REGION": "us-east-1",
-        "AWS_CONFIG_FILE": os.devnull,
-        "AWS_ENDPOINT_URL": cluster[1].url,
-        "CELERY_BROKER_URL": cluster[1].url.replace("http://", "sqs://any:any@"),
-        "no_proxy": "127.0.0.1",
-    }
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in variables.items():
+        for name, value in aws_variables(cluster[1]).items():
             patch.setenv(name, value)
         yield cluster
 
@@ -133,6 +151,11 @@ def test_a_message_moves_to_the_dead_letter_queue_and_back(clients):
     assert dead_letter["MessageId"] == sent["MessageId"]
     assert dead_letter["Attributes"]["DeadLetterQueueSourceArn"] == attribute(one, url, "QueueArn")
     wait_for(lambda: attribute(one, dead_url, "ApproximateNumberOfMessages") == "1", what="the dead letter is visible")
+
+    # The dead letter does not block its group.
+    one.send_message(QueueUrl=url, MessageBody="next", MessageGroupId="g")
+    one.delete_message(QueueUrl=url, ReceiptHandle=receive(one, url)[0]["ReceiptHandle"])
+
     two.start_message_move_task(SourceArn=dead_arn)
     assert receive(one, url)[0]["Body"] == "poison"
 
@@ -141,6 +164,51 @@ def test_a_message_moves_to_the_dead_letter_queue_and_back(clients):
 
     wait_for(lambda: move_task()["Status"] == "COMPLETED", what="the move task is completed")
     assert move_task()["ApproximateNumberOfMessagesMoved"] == 1
+
+
+def test_a_long_poll_gets_a_message_whose_visibility_timeout_ends(clients):
+    sqs = clients[0]
+    url = sqs.create_queue(QueueName="returning", Attributes={"VisibilityTimeout": "600"})["QueueUrl"]
+    sqs.send_message(QueueUrl=url, MessageBody="x")
+    [message] = receive(sqs, url)
+    assert attribute(sqs, url, "ApproximateNumberOfMessages") == "0"
+    assert attribute(sqs, url, "ApproximateNumberOfMessagesNotVisible") == "1"
+
+    started = time.monotonic()
+    sqs.change_message_visibility(QueueUrl=url, ReceiptHandle=message["ReceiptHandle"], VisibilityTimeout=1)
+    assert sqs.receive_message(QueueUrl=url, WaitTimeSeconds=20)["Messages"][0]["Body"] == "x"
+    assert time.monotonic() - started > 0.9
+
+
+def test_an_earlier_receipt_changes_the_visibility_timeout(clients):
+    sqs = clients[0]
+    url = sqs.create_queue(QueueName="extended", Attributes={"VisibilityTimeout": "1"})["QueueUrl"]
+    sqs.send_message(QueueUrl=url, MessageBody="x")
+    receipt = receive(sqs, url)[0]["ReceiptHandle"]
+    wait_for(lambda: attribute(sqs, url, "ApproximateNumberOfMessages") == "1", what="the message is visible again")
+    assert receive(sqs, url, VisibilityTimeout=600)[0]["ReceiptHandle"] != receipt
+
+    entry = {"Id": "1", "ReceiptHandle": receipt, "VisibilityTimeout": 900}
+    assert len(sqs.change_message_visibility_batch(QueueUrl=url, Entries=[entry])["Successful"]) == 1
+    assert not sqs.receive_message(QueueUrl=url).get("Messages")
+    sqs.change_message_visibility(QueueUrl=url, ReceiptHandle=receipt, VisibilityTimeout=0)
+    assert receive(sqs, url)[0]["Attributes"]["ApproximateReceiveCount"] == "3"
+
+
+def test_a_message_of_a_batch_is_delayed_for_at_most_15_minutes(clients):
+    sqs = clients[0]
+    url = sqs.create_queue(QueueName="delayed")["QueueUrl"]
+    entries = [{"Id": str(delay), "MessageBody": str(delay), "DelaySeconds": delay} for delay in (901, 900, 1)]
+    assert [entry["Id"] for entry in sqs.send_message_batch(QueueUrl=url, Entries=entries)["Failed"]] == ["901"]
+    assert [message["Body"] for message in receive(sqs, url, MaxNumberOfMessages=10)] == ["1"]
+
+
+def test_a_message_expires_after_the_retention_period(clients):
+    sqs = clients[0]
+    url = sqs.create_queue(QueueName="expiring", Attributes={"MessageRetentionPeriod": "1"})["QueueUrl"]
+    sqs.send_message(QueueUrl=url, MessageBody="x")
+    wait_for(lambda: is_empty(sqs, url), what="the message has expired")
+    assert not sqs.receive_message(QueueUrl=url).get("Messages")
 
 
 def test_many_long_polls_get_a_message_each(clients):
@@ -231,38 +299,29 @@ def moto_sources(tmp_path):
         run(sys.executable, "-m", "pip", *download)
     assert hashlib.sha256(archive.read_bytes()).hexdigest() == MOTO_SHA256, archive
     run("tar", "-xf", archive, "-C", tmp_path, f"{name}/tests/__init__.py", f"{name}/tests/test_sqs")
-    (tmp_path / name / "tests/conftest.py").write_text(MOTO_CONFTEST)
     return tmp_path / name
 
 
-def test_the_suite_of_moto_passes_except_for_the_known_differences(cluster, moto_sources):
-    file, report = "tests/test_sqs/test_sqs.py", moto_sources / "report.xml"
+@pytest.mark.parametrize(
+    "omitted",
+    [
+        pytest.param(MOTO_TIMED, id="untimed"),
+        pytest.param(set(), id="all", marks=[pytest.mark.full, pytest.mark.exclusive]),
+    ],
+)
+def test_the_suite_of_moto_passes_except_for_the_known_differences(broker, moto_sources, omitted):
+    (moto_sources / "tests/conftest.py").write_text(MOTO_CONFTEST.format(omitted=omitted))
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {
+        **aws_variables(broker),
         "TEST_SERVER_MODE": "true",
-        "TEST_SERVER_MODE_ENDPOINT": cluster[1].url,
+        "TEST_SERVER_MODE_ENDPOINT": broker.url,
         "MOTO_CALL_RESET_API": "false",
     }
-    outcomes, errors = {}, {}
+    report = moto_sources / "report.xml"
+    flags = ["--disable-plugin-autoload", "--tb=short", f"--junit-xml={report}", "tests/test_sqs/test_sqs.py"]
+    output = run(sys.executable, "-m", "pytest", *flags, cwd=moto_sources, env=environment, status=1)
 
-    def run_moto(*arguments):
-        command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "--tb=short", f"--junit-xml={report}"]
-        result = subprocess.run([*command, *arguments], cwd=moto_sources, env=environment, capture_output=True)
-        assert result.returncode in (0, 1), (result.stdout + result.stderr).decode()
-        for case in ElementTree.parse(report).iter("testcase"):
-            name, failures = case.get("name"), [part.text for part in case if part.tag in ("failure", "error")]
-            outcomes[name] = "failed" if failures else "passed" if case.find("skipped") is None else "skipped"
-            errors[name] = "".join(failures)
-
-    def with_outcome(outcome):
-        return {name for name in outcomes if outcomes[name] == outcome}
-
-    # The tests sleep for most of their time.
-    run_moto("-p", "xdist", "-n", "3", "--dist", "worksteal", file)
-    # Some tests allow a request only a tenth of a second, so a failed one is rerun without parallel workers.
-    if unexpected := with_outcome("failed") - MOTO_FAILING:
-        print("rerun:", {name: errors[name].splitlines()[-1] for name in unexpected})
-        run_moto(*(f"{file}::{name}" for name in unexpected))
-    assert with_outcome("failed") == MOTO_FAILING, "\n".join(
-        errors[name] for name in with_outcome("failed") - MOTO_FAILING
-    )
-    assert len(with_outcome("passed")) == MOTO_PASSING
+    cases = [case for case in ElementTree.parse(report).iter("testcase") if case.find("skipped") is None]
+    failed = {case.get("name") for case in cases if any(part.tag in ("failure", "error") for part in case)}
+    assert failed == MOTO_FAILING, output
+    assert len(cases) - len(failed) == MOTO_PASSING - len(omitted)
