@@ -1,7 +1,7 @@
 """The tasks of an operator in the web UI: three brokers with authentication, a consumer, a producer and containers.
 
-The tests share one cluster, and some use what earlier ones have created. test_readme.py runs Add host and Connect in
-the installation that the README recommends.
+The tests share one cluster. Each creates the data that it changes, under names of its own. test_readme.py runs Add host
+and Connect in the installation that the README recommends.
 """
 
 import os
@@ -20,6 +20,7 @@ from support.browser import (
     chart,
     expect_connection,
     expect_status,
+    message_row,
     open_page,
     open_view,
     press,
@@ -36,21 +37,21 @@ pytestmark = pytest.mark.xdist_group("console")
 HOSTILE = "<img src=x onerror=alert(1)>"
 PROJECT = f"shop{os.getpid()}"
 WEB, REPORT = f"{PROJECT}-web", f"{PROJECT}-report"
-ALERT_LINK = "#/alerts/of/orders-high/metrics/shop/orders"
+# The fixture `examples` creates what these views show.
 VIEWS = {
     "overview": "#/",
     "host": "#/h/web1",
     "container": f"#/c/web1/{REPORT}",
     **{f"alerts-{part}": f"#/alerts/{part}" for part in ("active", "history", "silences", "deliveries", "rules")},
-    "rule": "#/alerts/rules/edit/orders-high",
-    "alert": ALERT_LINK,
+    "rule": "#/alerts/rules/edit/stock",
+    "alert": "#/alerts/of/stock/metrics/stock",
     "explore": "#/explore?expr=container_cpu_usage",
     "sql": "#/explore/sql",
-    "messages": "#/topics/messages?match=shop/%23",
+    "messages": "#/topics/messages?match=sales/%23",
     "stream": "#/streams/default",
-    "consumer": "#/consumers/kafka/billing",
-    "queue": "#/queues/mails",
-    "dead-letters": "#/queues/mails.dead",
+    "consumer": "#/consumers/kafka/accounting",
+    "queue": "#/queues/parcels",
+    "dead-letters": "#/queues/parcels.dead",
     **{name: f"#/{name}" for name in ("topics", "streams", "consumers", "queues", "jobs", "connect", "cluster")},
     **{part: f"#/settings/{part}" for part in ("channels", "targets", "retention")},
     **{part: f"#/access/{part}" for part in ("users", "keys", "account", "audit")},
@@ -59,7 +60,7 @@ VIEWS = {
 
 @pytest.fixture(scope="module")
 def system(module_processes, aklight):
-    cluster = Cluster(module_processes, aklight, 3, auth=True, kafka=True).start()
+    cluster = Cluster(module_processes, aklight, 3, "--self-scrape-interval=5s", auth=True, kafka=True).start()
     broker, directory = cluster[1], module_processes.directory
     for name, role in (("ada", "admin"), ("vic", "viewer")):
         broker.http("/auth/register", json={"username": name, "permissions": [role]})
@@ -67,18 +68,85 @@ def system(module_processes, aklight):
     flags = [f"--offsets-dir={directory}/offsets", "--group-wait=0s", f"--public-url={broker.url}"]
     module_processes.start("consumer", aklight, "consumer", *flags, env=env)
     env = {"AKLIGHT_JOIN": cluster.admin("hosts", "add", "web1", f"--address={cluster.addresses}").strip()}
-    flags = [f"--spool-dir={directory}/spool", f"--include={PROJECT}-*", "--scrape-interval=1s"]
+    flags = [f"--spool-dir={directory}/spool", f"--include={PROJECT}-*", "--scrape-interval=2s"]
     module_processes.start("producer", aklight, "producer", *flags, env=env)
     start = ["docker", "run", "--detach", "--network=none", f"--label=com.docker.compose.project={PROJECT}"]
     try:
         run(*start, f"--name={WEB}", f"--label=aklight.note={HOSTILE}", "debian:bookworm-slim", "sleep", "1d")
-        wait_for(lambda: broker.http("/api/overview").json()["containers"]["items"])
-        script = f"sleep 2; echo '{HOSTILE}'; exit 3"
-        run(*start, f"--name={REPORT}", "debian:bookworm-slim", "sh", "-c", script)
+        script = f"until [ -e /test/fail ]; do sleep 0.2; done; echo '{HOSTILE}'; exit 3"
+        wait_for(lambda: last_payloads(broker, f"metrics/docker/web1/{WEB}/cpu"))
+        wait_for(lambda: last_payloads(broker, "consumers/%23"), what="the consumer runs")
+        run(*start, f"--name={REPORT}", f"--volume={directory}:/test:ro", "debian:bookworm-slim", "sh", "-c", script)
+        wait_for(lambda: last_payloads(broker, f"metrics/docker/web1/{REPORT}/cpu"))
+        (directory / "fail").touch()
         with Receiver("127.0.0.1") as receiver:
             yield SimpleNamespace(cluster=cluster, broker=broker, receiver=receiver)
     finally:
         run("docker", "rm", "--force", WEB, REPORT, check=False)
+
+
+def last_payloads(broker, pattern):
+    return [record["payload"] for record in broker.http(f"/api/last?match={pattern}").json()["records"]]
+
+
+def add_setting(broker, kind, name, value):
+    """Stores a channel or a rule, and waits until the consumer uses it."""
+
+    def is_applied():
+        settings = broker.http(f"/settings/{kind}").json()["settings"]
+        return any(setting["name"] == name and setting["applied_by"] for setting in settings)
+
+    broker.http(f"/settings/{kind}/{name}", method="PUT", json=value)
+    wait_for(is_applied, what=f"{name} is applied")
+
+
+def add_channel(system, name):
+    add_setting(system.broker, "channels", name, {"type": "webhook", "url": f"{system.receiver.url}/{name}"})
+
+
+def fire_alert(broker, name):
+    """Adds a rule for the topic metrics/NAME, and waits until it fires."""
+
+    def is_firing():
+        broker.http(f"/metrics/{name}", b"99")
+        return [alert["state"] for alert in last_payloads(broker, f"alerts/{name}/%23")] == ["firing"]
+
+    add_setting(broker, "rules", name, {"match": f"metrics/{name}", "fire": "> 50"})
+    wait_for(is_firing, interval=0.5)
+
+
+def add_lagging_group(system, group, topic):
+    """Writes 61 messages, of which a Kafka group reads 11."""
+    system.broker.http(f"/messages/messages/topic/{topic}", json=[{"data": HOSTILE}] * 61)
+    options = [*kafka_clients.login_flags(system.cluster.key), "-Xauto.offset.reset=earliest"]
+    kafka_clients.kcat(system.cluster, *options, "-c", "11", "-G", group, topic.replace("/", "."))
+
+
+def open_transactions(system, topic, *transactional_ids):
+    system.broker.http("/messages/topics", json={"name": topic})
+    for transactional_id in transactional_ids:
+        kafka_clients.begin(kafka_clients.transactional_producer(system.cluster, transactional_id), topic, 1)
+
+
+@pytest.fixture(scope="module")
+def examples(system):
+    """Gives each of `VIEWS` something to show. No test changes these."""
+    broker = system.broker
+    target = {"host": "web1", "url": f"http://127.0.0.1:{free_port()}/metrics"}
+    broker.http("/settings/targets/database", method="PUT", json=target)
+    broker.http("/settings/charts/usage", method="PUT", json={"title": "Usage", "expr": "container_cpu_usage"})
+    add_channel(system, "chat")
+    fire_alert(broker, "stock")
+    add_lagging_group(system, "accounting", "sales/receipts")
+    open_transactions(system, "bookings", "booking")
+
+    broker.http("/messages/queues", json={"name": "parcels", "attempts": 1})
+    path = "/messages/messages/queue/parcels"
+    for _ in range(2):
+        broker.http(path, json={"data": HOSTILE})
+    [message] = broker.http(f"{path}?max=1&wait=20").json()["messages"]
+    broker.http(f"{path}/{message['receipt']}/return", json={"reason": HOSTILE})
+    wait_for(lambda: broker.http("/messages/queues/parcels.dead").json()["counts"]["waiting"])
 
 
 def logged_in_page(chromium, broker, name, **options):
@@ -110,6 +178,11 @@ def follow(page, name):
     page.get_by_role("link", name=name, exact=True).first.click()
 
 
+def expect_audit_entry(page, subject):
+    open_view(page, "#/access/audit?search=ada")
+    expect(page.get_by_role("row").filter(has=page.get_by_role("cell", name=subject)).first).to_contain_text("allowed")
+
+
 def test_a_failed_container_comes_first_and_its_page_says_why(page):
     expect(page.locator(".containers .group, .containers th.name a")).to_have_text(
         ["Need attention", REPORT, PROJECT, WEB]
@@ -122,10 +195,8 @@ def test_a_failed_container_comes_first_and_its_page_says_why(page):
     expect(page.locator(".processes tbody tr")).to_have_count(16)
     expect(page.locator(".properties")).to_contain_text(os.uname().release)
     used = int(run("df", "--output=pcent", "/").split()[-1].rstrip("%"))
-    assert (
-        abs(float(page.locator(".file-systems tr", has_text=re.compile(r"^/\d")).locator("b").inner_text()[:-1]) - used)
-        < 2
-    )
+    root = page.locator(".file-systems").get_by_role("rowheader", name="/", exact=True).locator("..")
+    assert abs(float(root.locator("b").inner_text().rstrip("%")) - used) < 2
 
 
 def test_a_channel_is_added_and_tested_and_its_secret_is_not_shown(page, system):
@@ -140,11 +211,15 @@ def test_a_channel_is_added_and_tested_and_its_secret_is_not_shown(page, system)
     press(row(page, "phone"), "Edit")
     assert "s3cret" not in page.content() + system.broker.http("/settings/channels").text
     submit(page, "Save", {"Service": "json"})
-    press(row(page, "json"), "Test")
+    expect(row(page, "phone")).to_contain_text("json")
+    press(row(page, "phone"), "Test")
     wait_for(lambda: any('"severity"' in text for text in system.receiver.texts("/s3cret")))
+    expect_audit_entry(page, "channel phone")
+    assert "s3cret" not in page.content()
 
 
 def test_a_rule_is_previewed_on_a_week_of_samples_and_then_notifies(page, system, screenshots):
+    add_channel(system, "pager")
     hour, now = 3_600_000, int(time.time() * 1000)
     samples = [f'{{"ts":{now - n * hour},"value":{90 if n in (30, 31, 100) else 5}}}\n' for n in range(160, 0, -1)]
     login = [f"--cluster-secret-file={system.cluster.secret_file}", f"--brokers={system.cluster.addresses}"]
@@ -164,16 +239,19 @@ def test_a_rule_is_previewed_on_a_week_of_samples_and_then_notifies(page, system
 
     def is_notified():
         system.broker.http("/metrics/shop/orders", b"99")
-        return any(f"{system.broker.url}/{ALERT_LINK}" in text for text in system.receiver.texts("/s3cret"))
+        link = f"{system.broker.url}/#/alerts/of/orders-high/metrics/shop/orders"
+        return any(link in text for text in system.receiver.texts("/pager"))
 
     wait_for(is_notified, interval=1)
+    expect_audit_entry(page, "rule orders-high")
 
 
 def test_the_link_of_a_notification_changes_nothing_until_a_tap(phone, system):
-    open_view(phone, ALERT_LINK)
+    fire_alert(system.broker, "oven")
+    open_view(phone, "#/alerts/of/oven/metrics/oven")
     expect(phone.locator(".single-alert")).to_contain_text("firing for")
     actions = system.broker.http("/api/records?match=actions/alerts").json()["records"]
-    assert {action["payload"]["action"] for action in actions} == {"test"}
+    assert "oven" not in [action["payload"].get("rule") for action in actions]
     for button, note in (("Acknowledge", "acknowledged by ada"), ("Silence for 8 h", "silenced until")):
         press(phone, button)
         expect(phone.locator(".single-alert")).to_contain_text(note)
@@ -186,17 +264,18 @@ def test_the_link_of_a_notification_changes_nothing_until_a_tap(phone, system):
 
 def test_a_silence_and_a_change_of_a_built_in_rule_take_effect(page):
     open_view(page, "#/alerts/silences")
-    use_dialog(page, "New silence", "Silence", {"Rule": "orders-high", "Duration": "soon", "Reason": HOSTILE})
+    use_dialog(page, "New silence", "Silence", {"Rule": "disk-full", "Duration": "soon", "Reason": HOSTILE})
     expect(page.locator("dialog .error")).to_contain_text("Duration: write a duration")
     submit(page.locator("dialog"), "Silence", {"Duration": "2h"})
-    press(row(page, HOSTILE), "End silence")
-    expect(row(page, HOSTILE)).to_have_count(0)
+    expect(row(page, "disk-full")).to_contain_text(HOSTILE)
+    press(row(page, "disk-full"), "End silence")
+    expect(row(page, "disk-full")).to_have_count(0)
 
     open_view(page, "#/alerts/rules/edit/disk-full")
     submit(page, "Save", {"Fires if": "> 97"})
-    expect(row(page, "changed by ada")).to_contain_text(re.compile("> 97 for 1m.*active"))
-    use_dialog(page, "Restore", "Restore")
-    expect(row(page, "disk-full").first).to_contain_text("> 90")
+    expect(row(page, "disk-full")).to_contain_text(re.compile("changed by ada.*> 97 for 1m.*active"))
+    use_dialog(page, "Restore", "Restore", within=row(page, "disk-full"))
+    expect(row(page, "disk-full")).to_contain_text("> 90")
     for button, status in (("Disable", "disabled"), ("Enable", "built in")):
         press(row(page, "memory-high"), button)
         expect(row(page, "memory-high")).to_contain_text(status)
@@ -207,7 +286,7 @@ def test_saving_a_rule_keeps_the_fields_that_were_not_changed(page, system):
     system.broker.http("/settings/rules/kept", method="PUT", json=rule)
     open_view(page, "#/alerts/rules/edit/kept")
     submit(page, "Save", {"Options": "basic", "Fires if": "> 2"})
-    expect(row(page, "metrics/kept")).to_contain_text("> 2")
+    expect(row(page, "kept")).to_contain_text("> 2")
     rules = system.broker.http("/settings/rules").json()["settings"]
     assert [item["value"] for item in rules if item["name"] == "kept"] == [rule | {"fire": "> 2"}]
 
@@ -217,10 +296,11 @@ def test_a_target_shows_its_error_and_its_metric_is_pinned_and_gets_a_rule(page,
     address = f"{host_address}:{free_port()}"
     open_view(page, "#/settings/targets")
     use_dialog(page, "Add target", "Save", {"Name": "node", "URL": f"http://{address}/metrics"})
-    expect(page.locator(".targets")).to_contain_text(re.compile("down.*refused"))
+    target = row(page.locator(".targets"), "node")
+    expect(target).to_contain_text(re.compile("down.*refused"))
     flags = [f"--web.listen-address={address}", "--collector.disable-defaults", "--collector.loadavg"]
     module_processes.start("exporter", "prometheus-node-exporter", *flags)
-    expect(page.locator(".targets .badge")).to_have_text("up")
+    expect(target.locator(".badge")).to_have_text("up")
     use_dialog(page, "Add target", "Save", {"Name": "twin", "URL": f"http://{address}/other", "Job": "node"})
     expect(page.locator("dialog .error")).to_contain_text("Job: the target node has the same host, address and job")
     press(page.locator("dialog"), "Cancel")
@@ -229,13 +309,15 @@ def test_a_target_shows_its_error_and_its_metric_is_pinned_and_gets_a_rule(page,
     follow(page, "node_load1")
     use_dialog(page, "Pin to overview", "Pin", {"Title": HOSTILE})
     follow(page, "Create rule")
-    submit(page, "Preview the last week", {"Name": "loaded", "PromQL expression": "node_load1 >= 0"})
+    rule = {"Name": "loaded", "PromQL expression": "node_load1 >= 0"}
+    submit(page, "Preview the last week", rule)
     expect(page.get_by_role("heading", name=re.compile("in the last week"))).to_be_visible()
     press(page, "Save")
-    expect(row(page, "loaded")).to_contain_text("1 firing", timeout=90_000)
+    expect(row(page, "loaded")).to_contain_text("1 firing")
     use_dialog(page, "Delete", "Delete", within=row(page, "loaded"))
     open_view(page, "#/")
     expect(chart(page, HOSTILE).locator(".line, .point").first).to_be_attached()
+    expect_audit_entry(page, "target node")
 
 
 def test_the_retention_of_all_brokers_is_changed(page, system):
@@ -245,9 +327,11 @@ def test_the_retention_of_all_brokers_is_changed(page, system):
     submit(page, "Save", {"Keep metrics for": "90d", "Keep messages for": "3d"})
     expect(page.locator("main")).to_contain_text(re.compile("Metrics are kept for90 d.*Messages are kept for3 d"))
     wait_for(lambda: system.cluster[3].http("/streams/default").json()["effective"]["retention_ms"] == 3 * 86_400_000)
+    expect_audit_entry(page, "retention")
 
 
 def test_messages_are_published_and_read_by_time_by_offset_and_live(page, system):
+    system.broker.http("/metrics/visitors", b"1")
     open_view(page, "#/streams")
     use_dialog(page, "New stream", "Create", {"Name": "shop", "Topics": "shop/#", "Retention": "2d"})
     use_dialog(page, "Edit settings", "Save", {"Retention": "36h"})
@@ -265,40 +349,39 @@ def test_messages_are_published_and_read_by_time_by_offset_and_live(page, system
     press(page, "By time")
     follow(page, "Older")
     expect(page.locator(".payload")).to_have_text([*(f"order {n}" for n in range(9, -1, -1)), first])
-    partition, offset = re.findall(r"\d+", row(page, "order 7").locator("small").inner_text())
+    partition, offset = re.findall(r"\d+", message_row(page, "order 7").locator("small").inner_text())
     press(page, "By offset")
     submit(page, "Show", {"Partition": partition, "From offset": offset})
     page.reload()
     expect(page.locator(".payload").first).to_have_text("order 7")
 
     open_view(page, "#/topics")
-    expect(page.locator(".topics th a")).to_have_text(["metrics/", "shop/"])
+    # The topics of other tests are listed too, but not those that AKLight itself writes.
+    others = re.compile("^(bookings|invoices|payments/|sales/)$")
+    expect(page.locator(".topics th a").filter(has_not_text=others)).to_have_text(["metrics/", "shop/"])
     follow(page, "shop/")
     expect(page.locator(".topics tbody tr")).to_have_text(["orders061Messages"])
 
 
 def test_a_lagging_kafka_group_is_found_and_reset(page, system):
-    options = [*kafka_clients.login_flags(system.cluster.key), "-Xauto.offset.reset=earliest"]
-    kafka_clients.kcat(system.cluster, *options, "-c", "11", "-G", "billing", "shop.orders")
+    add_lagging_group(system, "billing", "payments/cards")
     open_view(page, "#/consumers")
     expect(row(page, "billing").locator("td").first).to_have_text("50")
     follow(page, "billing")
-    expect(chart(page, "Lag in messages").locator(".current-value")).to_have_text("50", timeout=90_000)
+    expect(chart(page, "Lag in messages").locator(".current-value")).to_have_text("50")
     use_dialog(page, "Reset offsets", "Reset", {"Continue at": "earliest"})
     expect_status(page, "The lag is now 61")
 
 
 def test_an_open_transaction_is_listed_and_aborted(page, system):
-    system.broker.http("/messages/topics", json={"name": "invoices"})
-    # One stays open for the tests of all views.
-    for transactional_id in (HOSTILE, "invoicing"):
-        kafka_clients.begin(kafka_clients.transactional_producer(system.cluster, transactional_id), "invoices", 1)
+    open_transactions(system, "invoices", HOSTILE, "invoicing")
     open_view(page, "#/consumers")
     expect(row(page, HOSTILE)).to_contain_text("invoices")
     use_dialog(page, "Abort", "Abort", within=row(page, HOSTILE))
     expect_status(page, "is aborted")
     expect(row(page, HOSTILE)).to_have_count(0)
-    assert [it["id"] for it in system.broker.http("/messages/transactions").json()["transactions"]] == ["invoicing"]
+    transactions = system.broker.http("/messages/transactions").json()["transactions"]
+    assert [transaction["id"] for transaction in transactions if "invoices" in transaction["topics"]] == ["invoicing"]
 
 
 def test_dead_letters_are_inspected_and_redriven_and_a_queue_is_purged(page, system):
@@ -315,8 +398,8 @@ def test_dead_letters_are_inspected_and_redriven_and_a_queue_is_purged(page, sys
         system.broker.http(f"{path}/{message['receipt']}/return", json={"reason": "the mail server is down"})
     expect(page.locator(".properties")).to_contain_text("Done1Dead-lettered3")
     follow(page, "3 dead letters in mails.dead")
-    expect(row(page, "the mail server is down")).to_have_count(3)
-    press(row(page, HOSTILE), "Redrive")
+    expect(page.locator("tbody").get_by_text("the mail server is down")).to_have_count(3)
+    press(message_row(page, HOSTILE), "Redrive")
     expect(page.locator(".payload")).to_have_text(["b", "c"])
     use_dialog(page, "Redrive all", "Redrive")
     expect_status(page, "2 messages returned")
@@ -328,20 +411,18 @@ def test_dead_letters_are_inspected_and_redriven_and_a_queue_is_purged(page, sys
     expect_status(page, "3 messages deleted")
 
 
-def test_a_role_is_edited_and_the_audit_log_has_every_change(page, system):
+def test_a_role_is_edited_and_the_audit_log_has_the_change(page):
     open_view(page, "#/access/users")
     use_dialog(page, "Add user", "Add", {"Username": "olga", "Password": "correct horse"})
     use_dialog(page, "Edit", "Save", {"Role": "operator", "Connections": "5"}, within=row(page, "olga"))
     expect(row(page, "olga")).to_contain_text("viewerwrite actions/alerts5 connections")
-    open_view(page, "#/access/audit?search=ada")
-    for subject in ("olga", "channel phone", "rule orders-high", "target node", "retention"):
-        expect(row(page, subject).first).to_contain_text("allowed")
-    assert "s3cret" not in page.content()
+    expect_audit_entry(page, "olga")
     open_view(page, "#/cluster")
     expect(page.locator(".findings")).to_contain_text("web1 is reporting")
 
 
-def test_a_viewer_sees_every_view_and_can_change_nothing(viewer, system):
+@pytest.mark.usefixtures("examples")
+def test_a_viewer_sees_every_view_and_can_change_nothing(viewer):
     # These buttons only change what is shown.
     harmless = ".choices[role=group]:not([aria-label=Silence]) *, thead *, .more *, #query *, #position *"
     buttons = set()
@@ -350,20 +431,21 @@ def test_a_viewer_sees_every_view_and_can_change_nothing(viewer, system):
         buttons |= set(viewer.locator(f"main button:not({harmless})").all_inner_texts())
     assert buttons == {"Change password", "Revoke"}
     open_view(viewer, "#/alerts/rules")
-    expect(row(viewer, "orders-high")).to_contain_text("1 firing")
+    expect(row(viewer, "stock")).to_contain_text("1 firing")
     script = "async args => (await import('./page/lib/api.js')).send(...args).catch(error => error.status)"
     for request in (
         *(("PUT", f"settings/{kind}/x", {}) for kind in ("channels", "rules", "targets", "charts", "retention")),
         ("GET", "settings/channels"),
         ("POST", "auth/join-tokens", {"host": "x", "brokers": "x:1"}),
-        ("POST", "messages/queues/mails/purge", {}),
-        ("GET", "messages/queues/mails/messages"),
-        ("POST", "messages/consumers/billing/reset", {"to": "latest"}),
-        ("POST", "messages/transactions/abort", {"id": "invoicing"}),
+        ("POST", "messages/queues/parcels/purge", {}),
+        ("GET", "messages/queues/parcels/messages"),
+        ("POST", "messages/consumers/accounting/reset", {"to": "latest"}),
+        ("POST", "messages/transactions/abort", {"id": "booking"}),
     ):
         assert viewer.evaluate(script, list(request)) == 403, request
 
 
+@pytest.mark.usefixtures("examples")
 @pytest.mark.parametrize("device", ["page", "phone"])
 def test_every_view_is_accessible_and_fits_the_screen(device, request, system, screenshots):
     page, violations = request.getfixturevalue(device), []

@@ -125,21 +125,33 @@ def test_the_overview_shows_containers_and_their_alerts(page):
     expect_at_least(page.locator(".containers .sparkline-line[d]"), 10)
     # The running container `worker` has only an alert. Critical alerts come first.
     first = ["Need attention", "mailer", "report", "importer", "worker", "grafana", "shop", "api"]
-    assert page.locator(".containers .group th, .containers th.name a").all_inner_texts()[:8] == first
-    expect(row(page, "container-memory")).to_have_attribute("data-level", "warning")
+    names = page.locator(".containers .group th, .containers th.name a")
+    wait_for(lambda: names.all_inner_texts()[:8] == first, what=names.all_inner_texts)
+    expect(row(page, "worker")).to_contain_text("container-memory")
+    expect(row(page, "worker")).to_have_attribute("data-level", "warning")
     expect(page.locator(".alerts b")).to_have_text(["container-oom", "container-unhealthy", "container-memory"])
     expect(page.locator(".hosts b[data-level=critical]")).to_have_text("95.0%")
     assert HOSTILE["name"] in page.evaluate(NAMES)
     expect(page.locator("main img, main script")).to_have_count(0)
 
 
+def show_sample(page, broker, pids):
+    key = f"{PRODUCER}/manual"
+    send(broker, [(f"metrics/docker/{key}/pids", key, {"ts": now_ms(), "value": pids, "unit": "count"})])
+    wait_for_js(page, f"document.querySelector('.containers').innerText.includes('{pids:,}')")
+
+
+def test_a_new_sample_is_shown_without_a_reload(page, broker):
+    for pids in (4711, 4712):
+        show_sample(page, broker, pids)
+
+
+@pytest.mark.full
 @pytest.mark.exclusive
 def test_a_sample_is_shown_within_two_seconds(page, broker):
-    key = f"{PRODUCER}/manual"
     for pids in (4711, 4712, 4713):
         start = time.monotonic()
-        send(broker, [(f"metrics/docker/{key}/pids", key, {"ts": now_ms(), "value": pids, "unit": "count"})])
-        wait_for_js(page, f"document.querySelector('.containers').innerText.includes('{pids:,}')")
+        show_sample(page, broker, pids)
         assert time.monotonic() - start < 2
 
 
@@ -198,8 +210,7 @@ def test_a_container_has_charts_with_limits_and_a_cursor(history_page):
     expect(page.locator(".cursor")).to_have_count(0)
     page.locator(".plot").first.press("ArrowLeft")
     expect(cursors).to_have_count(6)
-    # Just after midnight, the time of the cursor has a date.
-    expect(page.locator(".current-value").first).to_have_text(re.compile(r"^(\d+ \w+ )?\d+:\d+:\d+"))
+    expect(page.locator(".current-value").first).to_have_text(re.compile(r"^\d+:\d+:\d+"))
 
 
 @uses_history
@@ -308,11 +319,14 @@ def test_the_alerts_view_shows_consumers_silences_history_and_notifications(page
     expect(page.locator(".consumers")).to_contain_text(status)
     expect(page.get_by_role("region", name="Pending")).to_contain_text("container-cpu")
     open_view(page, "#/alerts/silences")
-    press(row(page, "anna"), "End silence")
+    expect(row(page, "All rules")).to_contain_text("anna")
+    press(row(page, "All rules"), "End silence")
     expect_status(page, "ended")
     assert last_action(broker)["action"] == "unmute"
     open_view(page, "#/alerts/deliveries")
-    expect(row(page, "ntfy returned 502").locator(".badge")).to_have_attribute("data-level", "critical")
+    delivery = row(page, "container-unhealthy").filter(has=page.get_by_role("cell", name="webhook"))
+    expect(delivery).to_contain_text("ntfy returned 502")
+    expect(delivery.locator(".badge")).to_have_attribute("data-level", "critical")
     press(page, "Send test notification")
     expect_status(page, "Test notification requested")
 
@@ -344,7 +358,7 @@ def test_counters_are_rates_and_histograms_are_quantiles(page, broker):
     send(broker, [scrape(minutes) for minutes in range(5, -1, -1)])
     open_view(page, "#/explore")
     expect(page.locator(".metrics tbody tr > *").first).to_have_text("latency")
-    expect(page.locator(".metrics tr", has_text="latency")).to_have_text("latencyhistogram")
+    expect(row(page.locator(".metrics"), "latency")).to_have_text("latencyhistogram")
     for name, value in (("requests_total", r"^(9\.\d+|10(\.\d+)?)$"), ("latency", r"^1\.9$")):
         page.get_by_role("link", name=name, exact=True).click()
         expect(page.locator(".series td")).to_have_text(re.compile(value))
@@ -376,6 +390,8 @@ def test_a_view_shows_that_it_is_loading_or_has_failed(page):
     page.route("**/messages/queues", lambda route: requests.append(route))
     go_to(page, "#/queues")
     expect(page.locator(".loading")).to_be_visible()
+    # Playwright delivers events only during a call.
+    wait_for(lambda: page.evaluate("true") and requests)
     requests[0].fulfill(status=503, json={"error": "no leader"})
     expect(page.get_by_role("alert")).to_have_text("Error: no leader")
     page.unroute("**/messages/queues")
@@ -455,7 +471,7 @@ def test_a_failed_request_is_retried(page):
     with page.expect_event("requestfailed"):
         go_to(page, f"#/c/{PRODUCER}/api")
     page.unroute("**/api/history*")
-    expect(page.locator(".plot path.line").nth(5)).to_be_attached(timeout=10000)
+    expect(page.locator(".plot path.line").nth(5)).to_be_attached()
     assert page.errors and not unexpected_errors(page, ["net::ERR_FAILED"])
     page.errors.clear()
 
@@ -503,11 +519,13 @@ def test_hosts_with_clock_skew_are_not_stale(page, broker):
         return check()
 
     def cards():
-        return {host: "".join(page.locator(".hosts tr", has_text=host).all_inner_texts()) for host in skews}
+        return {host: "".join(row(page.locator(".hosts"), host).all_inner_texts()) for host in skews}
 
     wait_for(lambda: send_and_check(lambda: "clock 3 min behind" in cards()["slow"]), interval=0.5)
     wait_for(lambda: send_and_check(lambda: "clock 2 h ahead" in cards()["fast"]), interval=0.5)
-    assert all(text and "no data" not in text for text in cards().values())
+    wait_for(
+        lambda: send_and_check(lambda: all(text and "no data" not in text for text in cards().values())), interval=0.5
+    )
     lines = page.locator('.charts[data-minutes="5"] .plot path.line')
     for host in skews:
         go_to(page, f"#/c/{host}/timed?last=5")
@@ -516,7 +534,7 @@ def test_hosts_with_clock_skew_are_not_stale(page, broker):
         # All samples are less than two minutes old, so the line begins in the right half.
         # `evaluate` would find the element in a separate step, and a new sample may replace it in between.
         assert lines.evaluate_all("([p]) => p.getBBox().x > p.closest('svg').clientWidth / 2")
-        assert "stale" not in page.inner_text("main")
+        wait_for(lambda: send_and_check(lambda: "stale" not in page.inner_text("main")), interval=0.5)
 
 
 def malformed_records():
@@ -652,12 +670,13 @@ def test_a_proxy_that_requires_a_login_is_reported(open_through_proxy):
     expect(page.locator("#notice")).to_contain_text("status 401")
 
 
-def test_a_script_that_never_loads_is_reported_and_reloading_stops(open_through_proxy):
+def test_a_script_that_never_loads_is_reported_and_reloading_stops(context, open_through_proxy):
+    context.clock.install()
     page = open_through_proxy(FORWARD + "location /page/lib/session.js { return 502; }")
-    expect(page.locator("#notice")).to_contain_text(re.compile(r"Failed to load \S+/session\.js"), timeout=40000)
-    page.evaluate("window.isSamePage = true")
+    expect(page.locator("#notice")).to_contain_text(re.compile(r"Failed to load \S+/session\.js"))
+    page.evaluate("isSamePage = true; navigation.addEventListener('navigate', () => { isSamePage = false })")
     # This is longer than the longest delay before a reload.
-    page.wait_for_timeout(5000)
+    context.clock.run_for(60_000)
     assert page.evaluate("window.isSamePage")
 
 
@@ -665,4 +684,4 @@ def test_a_proxy_that_buffers_the_stream_is_reported_unless_the_stream_works(ope
     page = open_through_proxy("location / { proxy_pass BROKER; proxy_ignore_headers X-Accel-Buffering; }")
     expect_at_least(page.locator(CONTAINER_ROWS), 1)
     go_to(page, "#/topics/messages?match=metrics/%23&mode=live")
-    expect(page.locator("main")).to_contain_text(re.compile("Live: the newest|must not buffer"), timeout=40000)
+    expect(page.locator("main")).to_contain_text(re.compile("Live: the newest|must not buffer"))

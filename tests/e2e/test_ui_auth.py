@@ -16,6 +16,7 @@ from support.browser import (
     open_page,
     open_view,
     press,
+    row,
     unexpected_errors,
     use_dialog,
 )
@@ -77,10 +78,6 @@ def expect_logged_in(page, name):
     expect_connection(page, "live")
 
 
-def row(page, kind, name):
-    return page.locator(f"table.{kind} tbody tr", has=page.locator("th", has_text=re.compile(f"^{name}")))
-
-
 def secret(page):
     """Returns the key or the link that a dialog shows."""
     return page.inner_text("dialog .copy-box code")
@@ -131,8 +128,8 @@ def test_a_link_logs_in_once(page, root_link):
 
 def test_the_first_administrator_replaces_the_session_of_root(admin_page):
     admin_page.click("#account")
-    expect(row(admin_page, "sessions", "ada")).to_be_visible()
-    expect(row(admin_page, "sessions", "root")).to_have_count(0)
+    expect(row(admin_page.locator("table.sessions"), "ada")).to_be_visible()
+    expect(row(admin_page.locator("table.sessions"), "root")).to_have_count(0)
 
 
 def test_a_key_is_created_and_deleted_and_a_revoked_session_loses_its_data(admin_page, broker, screenshot):
@@ -143,12 +140,12 @@ def test_a_key_is_created_and_deleted_and_a_revoked_session_loses_its_data(admin
     press(page, "Copy")
     expect(page.locator("#status")).to_contain_text("Copied")
     press(page, "Close")
-    expect(row(page, "keys", "web")).to_be_visible()
+    expect(row(page.locator("table.keys"), "web")).to_be_visible()
     screenshot(page, "access")
     container = data.container("confidential", "debian:bookworm-slim", 5, 20)
     data.send(broker, data.records_at(data.now_ms(), [container]), key=key)
-    use_dialog(page, "Delete", "Delete", within=row(page, "keys", "web"))
-    expect(row(page, "keys", "web")).to_have_count(0)
+    use_dialog(page, "Delete", "Delete", within=row(page.locator("table.keys"), "web"))
+    expect(row(page.locator("table.keys"), "web")).to_have_count(0)
 
     page.click("nav a[data-view=overview]")
     expect(page.locator(".containers th.name a")).to_have_text(["confidential"])
@@ -190,7 +187,7 @@ def test_a_user_with_custom_permissions_sees_only_what_they_allow(admin_page, br
     press(page, "Add")
     link = secret(page)
     press(page, "Close")
-    expect(row(page, "users", "bob").locator("code")).to_contain_text([HOSTILE_PERMISSION])
+    expect(row(page.locator("table.users"), "bob").locator("code")).to_contain_text([HOSTILE_PERMISSION])
     expect(page.locator("main img")).to_have_count(0)
 
     with page.expect_event("load"):
@@ -205,7 +202,7 @@ def test_a_user_with_custom_permissions_sees_only_what_they_allow(admin_page, br
     page.click("nav a[data-view=explore]")
     expect(page.locator(".custom-metrics")).to_contain_text("metrics/shop/orders")
     page.click("#account")
-    expect(row(page, "sessions", "bob")).to_be_visible()
+    expect(row(page.locator("table.sessions"), "bob")).to_be_visible()
     expect(page.locator(".tabs a")).to_have_text(["Your account"])
 
     # Swagger UI uses the session.

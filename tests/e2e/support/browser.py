@@ -1,5 +1,6 @@
 """Opens the web UI in a headless Chromium, and reads what it shows."""
 
+import re
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -8,18 +9,22 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Error, expect, sync_playwright
 
-TIMEOUT_SECONDS = 30
+from support.wait import TIMEOUT
+
 DESKTOP = {"width": 1360, "height": 860}
 PHONE = {"width": 390, "height": 844}
+# The web UI takes the time from the broker, and adds the date to times of another day. In this zone, the tests begin
+# at noon, so the browser's date never changes.
+TIME_ZONE = f"Etc/GMT{time.gmtime().tm_hour - 12:+}"
 # Without a GPU, animations would use much CPU.
-CONTEXT_OPTIONS = {"viewport": DESKTOP, "reduced_motion": "reduce"}
+CONTEXT_OPTIONS = {"viewport": DESKTOP, "reduced_motion": "reduce", "timezone_id": TIME_ZONE}
 # Chromium logs these while a broker is down or starting.
 RECONNECT_ERRORS = ("net::ERR_CONNECTION", "net::ERR_INCOMPLETE", "net::ERR_EMPTY", "net::ERR_SOCKET", "status of 503")
 # JavaScript expressions for the visible rows of the container table, and for their names.
 ROWS = "[...document.querySelectorAll('.containers tbody tr:not(.group)')].filter(r => r.offsetParent)"
 NAMES = f"{ROWS}.map(r => r.querySelector('a').textContent)"
 
-expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
+expect.set_options(timeout=TIMEOUT * 1000)
 
 
 def pytest_addoption(parser):
@@ -61,10 +66,11 @@ def launch():
 def open_page(context, url):
     """Opens a URL in a new tab. The list `page.errors` collects exceptions, failed requests and policy violations."""
     page = context.new_page()
+    page.set_default_timeout(TIMEOUT * 1000)
     page.errors = []
     page.on("pageerror", lambda error: page.errors.append(error.stack or error.message))
     page.on("console", lambda log: log.type == "error" and page.errors.append(f"{log.text} {log.location['url']}"))
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+    deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             page.goto(url)
@@ -95,7 +101,7 @@ def unexpected_errors(page, expected=()):
     return [error for error in page.errors if not any(text in error for text in expected)]
 
 
-def wait_for_js(page, expression, seconds=TIMEOUT_SECONDS):
+def wait_for_js(page, expression, seconds=TIMEOUT):
     """Waits until a JavaScript expression is truthy, and returns its value. An exception counts as false.
 
     `Page.wait_for_function` needs `eval`, which the content security policy of the web UI forbids.
@@ -111,7 +117,7 @@ def wait_for_js(page, expression, seconds=TIMEOUT_SECONDS):
         page.wait_for_timeout(50)
 
 
-def expect_connection(page, state, seconds=TIMEOUT_SECONDS):
+def expect_connection(page, state, seconds=TIMEOUT):
     """Waits until the navigation shows the state `live` or `reconnecting`."""
     expect(page.locator("#connection")).to_have_text(state, timeout=seconds * 1000)
 
@@ -134,9 +140,14 @@ def chart(page, title):
     return page.locator(".chart", has=page.get_by_role("heading", name=title, exact=True))
 
 
-def row(page, text):
-    """Returns the rows of tables that contain a text."""
-    return page.locator("tbody tr", has_text=text)
+def row(scope, name):
+    """Returns the row of a table whose header is `name`, which a note may follow."""
+    return scope.get_by_role("rowheader", name=re.compile(rf"^{re.escape(name)}(\s|$)")).locator("..")
+
+
+def message_row(page, payload):
+    """Returns the row of a message, which has no name."""
+    return page.get_by_role("row").filter(has=page.locator(".payload").and_(page.get_by_text(payload, exact=True)))
 
 
 def press(scope, name):
