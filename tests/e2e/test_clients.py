@@ -92,7 +92,7 @@ def test_a_short_secret_works_for_a_health_check(broker):
     login = broker.cluster.add_key("sensor", "--short", "--permission=read $SYS/broker/#").split(".")
     assert len(login[1]) == 22
     for topic in ("$SYS/broker/uptime", "$SYS/#"):
-        assert re.fullmatch(r"\d+ seconds\n", mosquitto(broker, "sub", "-t", topic, "-C", 1, "-W", 10, login=login))
+        assert re.fullmatch(r"\d+ seconds\n", mosquitto(broker, "sub", "-t", topic, "-C", 1, login=login))
     assert broker.http("/cluster", key=".".join(login)[:-1], check=False).status == 401
 
 
@@ -142,7 +142,7 @@ def test_one_dead_letter_is_recovered(broker):
 def test_an_oversized_kafka_record_is_refused_once(broker):
     user, password = broker.cluster.key.split(".")
     settings = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "message.max.bytes": 50_000_000}
-    settings |= {"sasl.username": user, "sasl.password": password, "message.timeout.ms": 30_000}
+    settings |= {"sasl.username": user, "sasl.password": password, "message.timeout.ms": TIMEOUT * 1000}
     writer, errors = producer(broker.cluster, settings), []
     for size in (40_000_000, 1):
         writer.produce("large", b"x" * size, on_delivery=lambda error, _: errors.append(error and error.name()))

@@ -95,7 +95,9 @@ def test_zfs_is_measured_by_its_pool_and_without_its_cache(broker, start_produce
 @pytest.fixture
 def pinned_container():
     name = f"aklight-e2e-pinned-{os.getpid()}"
-    run("docker", "run", "--detach", f"--name={name}", "--cpuset-cpus=0", "debian:bookworm-slim", "sleep", "600")
+    # A change of the host's networks would abort the requests of the browsers in other tests.
+    flags = [f"--name={name}", "--cpuset-cpus=0", "--network=none"]
+    run("docker", "run", "--detach", *flags, "debian:bookworm-slim", "sleep", "600")
     yield name
     run("docker", "rm", "--force", name)
 

@@ -93,6 +93,7 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
         (b"\0\xff", b"\n|" * 400_000, None),
     ]
     writer, reader = producer(cluster), consumer(cluster, "edge")
+    started_ms = time.time_ns() // 1_000_000
     for key, value, headers in sent:
         writer.produce("edge", value, key, partition=0, headers=headers)
     assert writer.flush(TIMEOUT) == 0
@@ -100,7 +101,7 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
     records = consume(reader, 3)
     assert [(record.key(), record.value(), record.headers()) for record in records] == sent
     kind, time_ms = records[0].timestamp()
-    assert kind == confluent.TIMESTAMP_CREATE_TIME and abs(time_ms / 1000 - time.time()) < 60
+    assert kind == confluent.TIMESTAMP_CREATE_TIME and started_ms <= time_ms <= time.time() * 1000
     assert reader.offsets_for_times([confluent.TopicPartition("edge", 0, time_ms)])[0].offset == records[0].offset()
     reader.close()
 
@@ -234,10 +235,10 @@ def test_kafka_python_writes_and_reads_with_each_compression(cluster):
     for codec in CODECS:
         writer = kafka.KafkaProducer(**servers, compression_type=None if codec == "none" else codec)
         for future in [writer.send(f"p.{codec}", value.encode()) for value in VALUES]:
-            future.get(30)
+            future.get(TIMEOUT)
         writer.close()
     for group in (None, "g"):
-        settings = {"group_id": group, "auto_offset_reset": "earliest", "consumer_timeout_ms": 30000}
+        settings = {"group_id": group, "auto_offset_reset": "earliest", "consumer_timeout_ms": TIMEOUT * 1000}
         reader = kafka.KafkaConsumer(*(f"p.{codec}" for codec in CODECS), **servers, **settings)
         assert sorted(next(reader).value.decode() for _ in range(len(VALUES) * 5)) == sorted(VALUES * 5)
         ends = reader.end_offsets(list(reader.assignment()))
@@ -309,7 +310,8 @@ def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
     assert "Topic authorization failed" in kcat_as("shop", key, "-P", "-t", "other", input="x", fails=True)
     assert "Topic authorization failed" in kcat_as("shop", key, "-C", "-t", "shop.private", "-e", fails=True)
     assert "Group authorization failed" in kcat_as("shop", key, *in_group, "others", "shop.public.a", fails=True)
-    assert "the key is wrong" in kcat_as("shop", "shop.wrong", "-L", "-m", 1, fails=True)
+    # kcat gives up after the seconds of `-m`, even if the broker has not responded yet.
+    wait_for(lambda: "the key is wrong" in kcat_as("shop", "shop.wrong", "-L", "-m", 1, fails=True))
     kcat(single_broker, "-L", "-m", 1, fails=True)
     mqtt = ["-h", "localhost", "-p", single_broker[1].mqtt_port, "--cafile", ca_file, "-u", "shop", "-P", key]
     mqtt += ["-V", 5, "-q", 1]
@@ -332,13 +334,16 @@ def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills
                 sent += 20
             writer.poll(0)
 
+    def find_leader(partition):
+        return cluster.brokers.get(writer.list_topics("kills", TIMEOUT).topics["kills"].partitions[partition].leader)
+
     thread = threading.Thread(target=write)
     thread.start()
     try:
         for n in range(scaled(kills)):
             backlog_end = sent
             wait_for(lambda: sent - len(writer) > backlog_end, what="the producer has caught up")
-            leader = cluster[writer.list_topics("kills", TIMEOUT).topics["kills"].partitions[n % 2].leader]
+            leader = wait_for(lambda: find_leader(n % 2), what="the partition has a leader")
             leader.kill()
             before = sent
             wait_for(lambda: sent - len(writer) > before + 1000, what="records are stored again")

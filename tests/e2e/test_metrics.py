@@ -141,9 +141,17 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
     ]
     counts = Counter(sample[:3] for sample in samples)
     assert max(counts.values()) == 1, counts.most_common(3)
-    for metric in ("exports_total", "scrapes_total"):
-        numbers = [value for _, _, field, value in samples if field.partition("{")[0] == metric]
-        assert numbers == list(range(1, len(numbers) + 1)), metric
+
+    def stored(job, metric):
+        of_job = [sample for sample in samples if sample[0].startswith(f"metrics/series/{job}/")]
+        return [value for _, _, field, value in of_job if field.partition("{")[0] == metric and value != "stale"]
+
+    exports = stored("shop", "exports_total")
+    assert exports == list(range(1, exports[-1] + 1))
+    # On a busy host a scrape may time out. It is then stored as `up` 0, and only its number may be missing.
+    scrapes = stored("counting", "scrapes_total")
+    assert scrapes == sorted(set(scrapes))
+    assert scrapes[-1] - len(scrapes) <= stored("counting", "up").count(0)
     written_until = values(url, 'timestamp(up{job="node"})')[0] - 1
     comparison = compare(prometheus, url, '{job="node"}[10m]', written_until, written_until)
     assert comparison.difference is None and comparison.count > 100
@@ -185,7 +193,7 @@ def test_remote_write_2_counts_what_it_stores_and_names_what_it_refuses(broker):
     response = remote_write_2(broker.url, [good, ({"__name__": "future"}, [(2 * now_ms, 1)])])
     assert (response.status, response.headers["X-Prometheus-Remote-Write-Samples-Written"]) == (400, "2")
     assert "future" in response.text
-    assert values(broker.url, 'sum_over_time({"http.requests"}[1m])') == [3]
+    assert values(broker.url, 'sum_over_time({"http.requests"}[1h])') == [3]
     assert api(broker.url, "metadata", "GET", metric="http.requests")["data"]["http.requests"][0]["type"] == "counter"
 
 

@@ -21,7 +21,10 @@ groups:
     labels: {team: storage}
     rules:
       - record: mount:available:ratio
-        expr: node_filesystem_avail_bytes{mountpoint="MOUNT"} / node_filesystem_size_bytes
+        # A scrape that times out on a busy host must not resolve the alert.
+        expr: >
+          last_over_time(node_filesystem_avail_bytes{mountpoint="MOUNT"}[5m])
+          / last_over_time(node_filesystem_size_bytes[5m])
       - alert: FilesystemFull
         expr: mount:available:ratio < 0.1
         for: 2s
@@ -106,6 +109,7 @@ def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, p
     (installation.rules / "own.yml").write_text(FILESYSTEM_RULES.replace("MOUNT", str(mount)))
     with small_filesystem(mount):
         flags = [f"--web.listen-address=127.0.0.1:{port}", "--collector.filesystem.mount-points-exclude=^$"]
+        flags += ["--collector.disable-defaults", "--collector.cpu", "--collector.filesystem"]
         processes.start("node", "prometheus-node-exporter", *flags)
         flags = [
             f"--brokers={installation.broker.address}",
@@ -180,7 +184,7 @@ def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installatio
     with broker.connect() as connection:
         for number in range(41):
             assert connection.request(f"PRODUCE|$queue/jobs||{number}").startswith("ACK")
-        receipt = connection.listing("RECEIVE|jobs|1|0|60000")[0].split("|")[2]
+        receipt = connection.listing("RECEIVE|jobs|1|20000|60000")[0].split("|")[2]
         assert connection.request(f"RETURN|jobs|{receipt}") == "OK"
     assert "queue jobs.dead holds dead letters: 1" in installation.wait_for_alert("dead-letters", "firing")["text"]
     waiting = installation.api("query", query='sum(aklight_queue_messages{queue="jobs"})')

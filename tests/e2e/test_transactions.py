@@ -404,6 +404,8 @@ def is_coordinator(broker):
     return error_code == 0
 
 
+# A change of the host's networks would abort the requests of the browsers in other tests.
+@pytest.mark.exclusive
 def test_brokers_that_cannot_reach_each_other_agree_on_one_coordinator(processes, aklight):
     with NamespaceNetwork() as network:
         cluster = Cluster(processes, aklight, 3, auth=True, network=network)

@@ -5,6 +5,7 @@ topic `balances`, from which the balances of a partition are restored when it is
 writes a forged entry, and is aborted. The program exits if it is fenced.
 """
 
+import itertools
 import json
 import os
 import random
@@ -22,6 +23,7 @@ restorer = Consumer(READER_SETTINGS | {"group.id": "bank-restore", "enable.parti
 uncommitted = Consumer(READER_SETTINGS | {"group.id": "bank-restore", "isolation.level": "read_uncommitted"})
 # The records of the next transaction, and the balances by partition and account.
 batch, balances = [], {}
+transaction_numbers = itertools.count()
 
 
 def retry(operation):
@@ -71,7 +73,7 @@ def process():
         positions = {(record.topic(), record.partition()): record.offset() + 1 for record in batch}
         offsets = [TopicPartition(*partition, offset) for partition, offset in positions.items()]
         retry(lambda: producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata()))
-        if random.random() >= 0.1:
+        if next(transaction_numbers) % 10 != 0:
             retry(producer.commit_transaction)
             balances.update(changed)
             return True
