@@ -164,11 +164,18 @@ def counter(cluster, key):
     counter.reader.close()
 
 
-def test_quix_streams_restores_its_counts_and_its_windows_of_event_time(cluster, start_application, counter):
+# The next test also kills brokers under Quix Streams.
+@pytest.mark.parametrize("kills_brokers", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_quix_streams_restores_its_counts_and_its_windows_of_event_time(
+    cluster, start_application, counter, kills_brokers
+):
     first = start_application("quix_counter.py", "first", "at-least-once")
     counter.read("counts", "sums")
     counter.send_and_verify()
-    counter.kill_brokers()
+    if kills_brokers:
+        counter.kill_brokers()
+    # Compaction needs a later state of each key.
+    counter.send_and_verify()
     flood_and_compact(cluster)
     counter.send_and_verify()
     assert first.stop() == 0

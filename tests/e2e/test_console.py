@@ -309,7 +309,7 @@ def test_a_target_shows_its_error_and_its_metric_is_pinned_and_gets_a_rule(page,
     follow(page, "node_load1")
     use_dialog(page, "Pin to overview", "Pin", {"Title": HOSTILE})
     follow(page, "Create rule")
-    rule = {"Name": "loaded", "PromQL expression": "node_load1 >= 0"}
+    rule = {"Name": "loaded", "PromQL expression": "node_load1 >= 0", "Options": "all", "Interval": "2s"}
     submit(page, "Preview the last week", rule)
     expect(page.get_by_role("heading", name=re.compile("in the last week"))).to_be_visible()
     press(page, "Save")

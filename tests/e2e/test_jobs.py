@@ -1,7 +1,8 @@
-"""Tests SQL and jobs as a user runs them, with three brokers, and servers and workers that are killed.
+"""Tests SQL and jobs as a user runs them, with servers and workers that are killed.
 
-The results are compared with DuckDB's, and S3 is moto's server. The deployment `large` has the example's 1.86 million
-transactions. With optimized programs, `pytest -s` then shows the times that docs/benchmarks/features.md reports.
+The results are compared with DuckDB's, and S3 is moto's server. The deployment `small` has one broker. `large` has
+three, and the example's 1.86 million transactions. With optimized programs, `pytest -s` then shows the times that
+docs/benchmarks/features.md reports.
 """
 
 import bz2
@@ -55,15 +56,27 @@ cut -d, -f1
 
 @pytest.fixture(scope="module", params=["small", pytest.param("large", marks=pytest.mark.full)])
 def deployment(request, module_processes, aklight, jobs_program):
-    """A deployment with the coffee shop's data. The example's script compares its five results with DuckDB's."""
-    directory, scale = module_processes.directory / request.param, request.config.getoption("scale")
+    directory = module_processes.directory / request.param
     directory.mkdir()
-    # The transactions of each of three months. With fewer, some results would have fewer rows.
-    transactions = max(20_000, round(620_000 * scale) if request.param == "large" else 0)
+    is_large = request.param == "large"
     with Processes(directory) as processes:
-        deployment = JobsDeployment(processes, aklight, jobs_program)
-        print(run(SHOP / "run", f"--transactions={transactions}", env=deployment.environment, timeout=1200))
+        deployment = JobsDeployment(processes, aklight, jobs_program, size=3 if is_large else 1)
+        deployment.is_large = is_large
         yield deployment
+
+
+@pytest.fixture(scope="module")
+def shop(deployment, pytestconfig):
+    """Loads the coffee shop's data. The example's script compares its five results with DuckDB's."""
+    # The transactions of each of three months. With fewer, some results would have fewer rows.
+    transactions = max(20_000, round(620_000 * pytestconfig.getoption("scale")) if deployment.is_large else 0)
+    deployment.run_only()
+    print(run(SHOP / "run", f"--transactions={transactions}", env=deployment.environment, timeout=1200))
+
+
+def uses_shop(test):
+    """These tests form a group of their own, so that the others can run beside them without loading the data."""
+    return pytest.mark.xdist_group("shop")(pytest.mark.usefixtures("shop")(test))
 
 
 @pytest.fixture
@@ -82,16 +95,18 @@ def timed(description):
 
 
 def wait_for_job(condition, what):
-    return wait_for(condition, JOB_TIMEOUT, what=what, interval=0.05)
+    return wait_for(condition, JOB_TIMEOUT, what=what)
 
 
 def reference(jobs, query):
     return (jobs.directory / f"{query}.reference").read_text()
 
 
-def assert_reference_results(jobs, description, *flags):
-    with timed(f"five queries {description}"):
-        for query in QUERIES:
+def assert_reference_results(jobs, description, *flags, small=QUERIES):
+    """Runs all five queries, or in the deployment `small` only those of that parameter."""
+    queries = QUERIES if jobs.is_large else small
+    with timed(f"{len(queries)} queries {description}"):
+        for query in queries:
             with timed(f"  {query}"):
                 assert jobs.sql(*flags, "-f", SHOP / f"{query}.sql") == reference(jobs, query), query
 
@@ -100,23 +115,25 @@ def create_table(name, columns, file_format, location):
     return f"CREATE OR REPLACE EXTERNAL TABLE {name} {columns} STORED AS {file_format} LOCATION '{location}'; "
 
 
+@uses_shop
 def test_the_example_agrees_with_duckdb(jobs):
-    jobs.run_only()
     assert [len(reference(jobs, query).splitlines()) - 1 for query in QUERIES[1:]] == [3, 3, 20, 30]
-    assert_reference_results(jobs, "over topics")
+    for query in QUERIES:
+        assert (jobs.directory / f"{query}.answer").read_text() == reference(jobs, query), query
 
 
+@uses_shop
 def test_parquet_files_and_s3_give_the_same_results(jobs, processes):
     jobs.run_only()
     processes.start("s3", sys.executable, "-m", "moto.server", f"--port={jobs.s3_port}")
     wait_for(lambda: http(f"http://127.0.0.1:{jobs.s3_port}/shop", method="PUT"), what="a bucket is created")
     try:
-        for location in ["parquet", "s3://shop"]:
+        for location, queries in [("parquet", ["q1", "q2a", "q3"]), ("s3://shop", ["q2b", "q4"])]:
             jobs.sql("-f", SHOP / "tables.sql")
             for table in TABLES:
                 copy = f"COPY {table} TO '{location}/{table}/' STORED AS PARQUET; "
                 jobs.sql(copy + create_table(table, "", "PARQUET", f"{location}/{table}/"))
-            assert_reference_results(jobs, f"over {location}")
+            assert_reference_results(jobs, f"over {location}", small=queries)
     finally:
         jobs.sql("-f", SHOP / "tables.sql")
     sums = "SELECT CAST(store_id AS INT), sum(final_amount) FROM {} GROUP BY 1 ORDER BY 1"
@@ -183,6 +200,7 @@ def test_the_word_count_example_matches_a_shell_pipeline(jobs):
     assert jobs.aklight("job", "run", example / "word-count.toml") == expected
 
 
+@uses_shop
 def test_errors_are_explained(jobs):
     for names in [(), ("server1",)]:
         jobs.run_only(*names)
@@ -411,7 +429,7 @@ def test_each_compression_is_read_and_a_mixture_is_refused(jobs):
 
 
 def test_a_job_has_the_permissions_of_its_owner(processes, aklight, jobs_program):
-    jobs = JobsDeployment(processes, aklight, jobs_program, size=1, auth=True)
+    jobs = JobsDeployment(processes, aklight, jobs_program, auth=True)
     broker, flag = jobs.cluster[1], "--permission={}".format
     user = ["read jobs/#", "write jobs/orders", "read shop/#", "write shop/out"]
     ada, bob = (f"--key={jobs.cluster.add_key(name, *map(flag, user))}" for name in ("ada", "bob"))
@@ -458,23 +476,30 @@ def wait_until_each_worker_has_finished_a_task(jobs):
     wait_for_job(lambda: used_workers() == set(jobs.running) - {"server1"}, "each worker was used")
 
 
+@uses_shop
 def test_workers_give_the_same_results(jobs):
     # A new server has not counted the tasks of other tests.
     jobs.run_only()
     jobs.run_only(*WITH_WORKERS)
     assert_reference_results(jobs, "on two workers")
-    assert_reference_results(jobs, "on two workers, verified", "--verify")
+    assert_reference_results(jobs, "on two workers, verified", "--verify", small=["q3"])
     wait_until_each_worker_has_finished_a_task(jobs)
 
 
+@uses_shop
 def test_round_robin_uses_every_worker(jobs):
     jobs.run_only()
     jobs.start("server1", "--balance=round-robin")
     jobs.run_only(*WITH_WORKERS)
     assert jobs.sql("-f", SHOP / "q3.sql") == reference(jobs, "q3")
     wait_until_each_worker_has_finished_a_task(jobs)
+    server = json.loads(jobs.aklight("job", "status", "--output=json"))["server"]
+    assert (server["server"], *(worker["name"] for worker in server["workers"])) == WITH_WORKERS
+    # No other test expects this server's flag.
+    jobs.run_only()
 
 
+@uses_shop
 def test_a_query_survives_a_killed_worker(jobs):
     def is_running():
         return (jobs.last("jobs/status") or {}).get("state") == "running"
@@ -495,6 +520,7 @@ def test_a_query_survives_a_killed_worker(jobs):
     assert was_running, "each query ended before its worker was killed"
 
 
+@uses_shop
 def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
     def stored_sums():
         return {key: int(value) for key, value in (line.split("\t") for line in jobs.payloads("out/sums"))}
@@ -526,6 +552,7 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
 
 
 @pytest.mark.parametrize(("victim", "successor"), [("server1", "server2"), ("worker1", "server1")])
+@uses_shop
 def test_a_job_survives_a_killed_process_and_is_published_once(jobs, victim, successor):
     ids = sorted(line.split(",")[0] for line in (jobs.directory / "users.csv").read_text().splitlines()[1:])
     jobs.write("blocking.sh", BLOCKING_MAP)
@@ -596,7 +623,8 @@ def test_queries_and_jobs_read_only_committed_transactions(jobs):
     jobs.aklight("job", "stop", "booked")
 
 
-def test_a_query_reads_partitions_that_are_on_other_brokers(jobs):
+def test_a_query_reads_partitions_that_are_on_other_brokers(processes, aklight, jobs_program):
+    jobs = JobsDeployment(processes, aklight, jobs_program, size=3)
     stream = {"name": "spread", "topics": ["spread"], "partitions": 3, "replicas": 1}
     jobs.cluster[1].http("/streams", json=stream)
     # The keys have consecutive hashes, so each partition gets one record.
@@ -614,8 +642,8 @@ def test_a_query_reads_partitions_that_are_on_other_brokers(jobs):
 
 
 @pytest.mark.full
-def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
-    rate = scaled(50_000) if request.node.callspec.params["deployment"] == "large" else 2_000
+def test_a_continuous_count_survives_ten_kills(jobs, scaled):
+    rate = scaled(50_000) if jobs.is_large else 2_000
     stop = threading.Event()
 
     def send():

@@ -18,7 +18,7 @@ import kafka
 import pytest
 from confluent_kafka import admin
 
-from support import ROOT, TIMEOUT, free_port, run, wait_for
+from support import ROOT, TIMEOUT, Cluster, free_port, run, wait_for
 from support.kafka_clients import admin_client, consume, consumer, create_topic, kcat, produce, producer
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
@@ -26,6 +26,7 @@ CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 VALUES = [f"{n:04} {'compressible ' * 8}" for n in range(500)]
 # docs/guides/kafka.md explains why these tests of librdkafka fail. 0041 does so only on an overloaded host.
 LIBRDKAFKA_FAILING = {"0041", "0052", "0077", "0081", "0085", "0092", "0103", "0109", "0115", "0119", "0129"}
+shares_cluster = pytest.mark.xdist_group("kafka")
 
 
 @pytest.fixture
@@ -36,8 +37,16 @@ def single_broker(start_cluster):
 
 @pytest.fixture
 def cluster(start_cluster):
-    """A cluster of three brokers."""
+    """A cluster of three brokers, which the test may kill."""
     cluster = start_cluster(3, kafka=True, mqtt=True)
+    cluster.wait_for_preferred_coordinator()
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(module_processes, aklight):
+    """A cluster of three brokers, in which each test has topics and groups of its own."""
+    cluster = Cluster(module_processes, aklight, 3, kafka=True).start()
     cluster.wait_for_preferred_coordinator()
     return cluster
 
@@ -56,10 +65,7 @@ def test_kcat_writes_and_reads_with_each_compression(single_broker):
         ]
         debug = subprocess.run(["kcat", *flags], input="\n".join(VALUES), capture_output=True, text=True, check=True)
         assert codec == "none" or f"{codec})" in debug.stderr
-        assert (
-            sorted(kcat(single_broker, "-C", "-t", f"k.{codec}", "-e", "-X", "fetch.wait.max.ms=50").splitlines())
-            == VALUES
-        )
+        assert sorted(kcat(single_broker, "-C", "-t", f"k.{codec}", "-e").splitlines()) == VALUES
     in_group = ["-G", "g", "-X", "auto.offset.reset=earliest", "-e", "k._any_"]
     assert len(kcat(single_broker, *in_group).splitlines()) == len(CODECS) * len(VALUES)
     assert kcat(single_broker, *in_group) == ""
@@ -80,10 +86,11 @@ def test_kafka_reads_records_written_with_any_protocol(single_broker):
     assert single_broker[1].listing("LAST|metrics/docker/db/cpu")[0].endswith("|key|3")
 
 
-def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
+@shares_cluster
+def test_confluent_kafka_writes_and_reads_with_each_compression(shared_cluster):
     for codec in CODECS:
-        produce(cluster, f"c.{codec}", VALUES, {"compression.type": codec, "enable.idempotence": True})
-        reader = consumer(cluster, codec)
+        produce(shared_cluster, f"c.{codec}", VALUES, {"compression.type": codec, "enable.idempotence": True})
+        reader = consumer(shared_cluster, codec)
         reader.assign([confluent.TopicPartition(f"c.{codec}", 1, confluent.OFFSET_BEGINNING)])
         assert [record.value().decode() for record in consume(reader, 250)] == VALUES[1::2]
         reader.close()
@@ -92,7 +99,7 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
         (b"", b"", [("a", b"1"), ("a", b""), ("b", None)]),
         (b"\0\xff", b"\n|" * 400_000, None),
     ]
-    writer, reader = producer(cluster), consumer(cluster, "edge")
+    writer, reader = producer(shared_cluster), consumer(shared_cluster, "edge")
     started_ms = time.time_ns() // 1_000_000
     for key, value, headers in sent:
         writer.produce("edge", value, key, partition=0, headers=headers)
@@ -106,10 +113,13 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
     reader.close()
 
 
-def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
+@shares_cluster
+def test_a_group_shares_partitions_and_its_offsets_can_be_reset(shared_cluster):
+    client = admin_client(shared_cluster)
+    other_groups = [group.group_id for group in client.list_consumer_groups().result().valid]
     for strategy in ("range", "cooperative-sticky"):
-        create_topic(cluster, strategy, 2)
-        members = [consumer(cluster, strategy, {"partition.assignment.strategy": strategy}) for _ in range(2)]
+        create_topic(shared_cluster, strategy, 2)
+        members = [consumer(shared_cluster, strategy, {"partition.assignment.strategy": strategy}) for _ in range(2)]
         for member in members:
             member.subscribe([strategy])
         wait_for(
@@ -117,19 +127,21 @@ def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
             what="each member has a partition",
             interval=0.01,
         )
-        produce(cluster, strategy, VALUES)
+        produce(shared_cluster, strategy, VALUES)
         assert sorted(record.value().decode() for member in members for record in consume(member, 250)) == VALUES
         members.pop().close()
-        produce(cluster, strategy, ["x", "y"])
+        produce(shared_cluster, strategy, ["x", "y"])
         assert sorted(record.value() for record in consume(members[0], 2)) == [b"x", b"y"]
         members[0].close()
-    client = admin_client(cluster)
     groups = client.list_consumer_groups().result().valid
-    assert sorted(group.group_id for group in groups) == ["cooperative-sticky", "range"]
+    assert sorted(group.group_id for group in groups if group.group_id not in other_groups) == [
+        "cooperative-sticky",
+        "range",
+    ]
     assert client.describe_consumer_groups(["range"])["range"].result().state == confluent.ConsumerGroupState.EMPTY
     reset = confluent.ConsumerGroupTopicPartitions("range", [confluent.TopicPartition("range", 0, 0)])
     client.alter_consumer_group_offsets([reset])["range"].result()
-    reader = consumer(cluster, "range")
+    reader = consumer(shared_cluster, "range")
     reader.subscribe(["range"])
     assert [record.value().decode() for record in consume(reader, 251)] == [*VALUES[::2], "x"]
     description = client.describe_consumer_groups(["range"])["range"].result()
@@ -177,9 +189,10 @@ def test_an_admin_client_manages_topics(single_broker):
     assert "Unknown topic" in kcat(single_broker, "-C", "-t", "new.one", "-e", fails=True)
 
 
-def test_a_topic_with_one_partition_has_a_total_order(cluster):
-    create_topic(cluster, "ordered", 1)
-    writer, reader = producer(cluster), consumer(cluster, "g")
+@shares_cluster
+def test_a_topic_with_one_partition_has_a_total_order(shared_cluster):
+    create_topic(shared_cluster, "ordered", 1)
+    writer, reader = producer(shared_cluster), consumer(shared_cluster, "ordered")
     assert len(writer.list_topics("ordered", TIMEOUT).topics["ordered"].partitions) == 1
     for n in range(20):
         writer.produce("ordered", str(n), f"key{n}")
@@ -230,14 +243,15 @@ def test_a_reader_reaches_the_end_although_compaction_has_removed_the_last_recor
     reader.close()
 
 
-def test_kafka_python_writes_and_reads_with_each_compression(cluster):
-    servers = {"bootstrap_servers": cluster.kafka_addresses}
+@shares_cluster
+def test_kafka_python_writes_and_reads_with_each_compression(shared_cluster):
+    servers = {"bootstrap_servers": shared_cluster.kafka_addresses}
     for codec in CODECS:
         writer = kafka.KafkaProducer(**servers, compression_type=None if codec == "none" else codec)
         for future in [writer.send(f"p.{codec}", value.encode()) for value in VALUES]:
             future.get(TIMEOUT)
         writer.close()
-    for group in (None, "g"):
+    for group in (None, "kafka-python"):
         settings = {"group_id": group, "auto_offset_reset": "earliest", "consumer_timeout_ms": TIMEOUT * 1000}
         reader = kafka.KafkaConsumer(*(f"p.{codec}" for codec in CODECS), **servers, **settings)
         assert sorted(next(reader).value.decode() for _ in range(len(VALUES) * 5)) == sorted(VALUES * 5)
@@ -250,15 +264,16 @@ def test_kafka_python_writes_and_reads_with_each_compression(cluster):
     client.close()
 
 
-def test_aiokafka_writes_and_reads_with_each_compression(cluster):
-    servers = {"bootstrap_servers": cluster.kafka_addresses}
+@shares_cluster
+def test_aiokafka_writes_and_reads_with_each_compression(shared_cluster):
+    servers = {"bootstrap_servers": shared_cluster.kafka_addresses}
 
     async def session():
         for codec in CODECS:
             settings = {"compression_type": None if codec == "none" else codec, "enable_idempotence": True}
             async with aiokafka.AIOKafkaProducer(**servers, **settings) as writer:
                 await asyncio.gather(*[await writer.send(f"a.{codec}", value.encode()) for value in VALUES])
-        for group in (None, "g"):
+        for group in (None, "aiokafka"):
             settings = {"group_id": group, "auto_offset_reset": "earliest"}
             async with aiokafka.AIOKafkaConsumer("a._all_", **servers, **settings) as reader:
                 values = [(await reader.getone()).value.decode() for _ in range(len(VALUES) * 5)]
@@ -319,7 +334,7 @@ def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
     assert run("mosquitto_sub", *mqtt, "-t", "#", "-C", 1, timeout=TIMEOUT) == "retained\n"
 
 
-@pytest.mark.parametrize("kills", [3, pytest.param(30, marks=pytest.mark.full)])
+@pytest.mark.parametrize("kills", [2, pytest.param(30, marks=pytest.mark.full)])
 def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills):
     writer = producer(cluster, {"enable.idempotence": True, "linger.ms": 1, "reconnect.backoff.max.ms": 200})
     sent, errors, stop = 0, [], threading.Event()

@@ -110,7 +110,10 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
         assert expected and sorted(actual, key=str) == sorted(expected, key=str), path
 
 
-def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(broker, application, processes, aklight):
+@pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.full)])
+def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(
+    broker, application, processes, aklight, kills
+):
     url, exporter, statsd_port = broker.url, Exporter(lambda n: f"scrapes_total {n}\n"), free_port()
     node_exporter, node_port = start_node_exporter(processes)
     flags = [f"--brokers={broker.address}", "--id=here", "--docker=off", f"--spool-dir={processes.directory}/spool"]
@@ -126,7 +129,7 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
             wait_for(lambda: sum(values(url, query)) > minimum, what=f"{query} > {minimum}")
 
     wait_for_new_samples()
-    for _ in range(3):
+    for _ in range(kills):
         broker.kill()
         scrapes = exporter.scrapes
         wait_for(lambda: exporter.scrapes > scrapes, what="a scrape without a broker")

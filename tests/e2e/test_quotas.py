@@ -145,13 +145,15 @@ def test_a_host_with_too_many_topics_does_not_silence_another(start_cluster, pro
     print(f"alert {victim.longest_alert:.2f} s")
 
 
-@pytest.mark.exclusive
 @pytest.mark.parametrize(
     "flags, resources, seconds",
     [
         (SMALL_LIMITS, ["series", "queue_bytes", "stored_bytes"], 0),
         pytest.param(
-            SMALL_LIMITS[:2], ["series", "partitions", "queue_entries", "topics"], 600, marks=pytest.mark.full
+            SMALL_LIMITS[:2],
+            ["series", "partitions", "queue_entries", "topics"],
+            600,
+            marks=[pytest.mark.full, pytest.mark.exclusive],
         ),
     ],
 )

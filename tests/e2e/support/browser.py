@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
+from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Error, expect, sync_playwright
 
 from support.wait import TIMEOUT
@@ -175,7 +175,10 @@ def expect_status(page, text):
 
 def accessibility_violations(page):
     """Returns what axe-core finds in the page."""
-    violations = Axe().run(page).response["violations"]
+    # Loading axe-core again, or returning the checks that have passed, would take longer than the checks.
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(AXE_SCRIPT)
+    violations = page.evaluate("axe.run({ resultTypes: ['violations'] }).then(results => results.violations)")
     return [(page.url, it["impact"], it["id"], it["nodes"][0]["html"]) for it in violations]
 
 

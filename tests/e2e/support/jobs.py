@@ -1,19 +1,22 @@
-"""Three brokers, jobs servers and workers as real processes."""
+"""Brokers, jobs servers and workers as real processes."""
 
 import json
 import os
 import subprocess
+import time
 
 from support import Cluster, Record, free_port, run, wait_for
 
 # The limit for a query or a job, in seconds.
 JOB_TIMEOUT = 180
+# How long clients still use a server after its lease has expired. See `JobsServerLease::GRACE_MS`.
+LEASE_GRACE_MS = 5000
 
 
 class JobsDeployment:
     """Everything runs in the directory of `processes`, which also holds the programs and the files of jobs."""
 
-    def __init__(self, processes, aklight, jobs_program, size=3, auth=False):
+    def __init__(self, processes, aklight, jobs_program, size=1, auth=False):
         self.processes, self.directory = processes, processes.directory
         self.program, self.jobs_program = aklight, jobs_program
         self.cluster, self.s3_port = Cluster(processes, aklight, size, auth=auth, kafka=True).start(), free_port()
@@ -75,8 +78,11 @@ class JobsDeployment:
         return [json.loads(line) for line in self.sql("--json", query).splitlines()]
 
     def server(self):
-        """Returns the status of the active server, or None."""
-        return json.loads(self.aklight("job", "status", "--output=json"))["server"]
+        """Returns the lease of the active server, or None."""
+        lease = self.last("jobs/server")
+        if lease and lease["valid_ms"] > 0 and time.time() * 1000 < lease["ts"] + lease["valid_ms"] + LEASE_GRACE_MS:
+            return lease
+        return None
 
     def listing(self, line):
         """Returns the lines of a response before END. It retries while the broker starts or has no leader."""

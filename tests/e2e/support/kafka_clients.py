@@ -87,4 +87,7 @@ def consume(reader, count):
 
 
 def kcat(cluster, *flags, input="", **options):
+    # A reader learns that it is at the end only from a fetch that has waited in vain.
+    if "-e" in flags:
+        flags = ("-Xfetch.wait.max.ms=50", *flags)
     return run("kcat", "-b", cluster.kafka_addresses, *flags, input=input, timeout=TIMEOUT, **options)

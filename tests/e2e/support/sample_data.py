@@ -233,6 +233,7 @@ def consumer_status():
 def live_samples(broker, containers=CONTAINERS):
     """Stores events and alerts, then sends samples and a consumer's status once a second. `containers` may change."""
     send(broker, [*map(info, containers), *events(), *alerts()])
+    send(broker, records_at(now_ms() // 1000 * 1000, containers) + consumer_status())
     stopped = threading.Event()
 
     def run():

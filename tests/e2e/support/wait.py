@@ -11,7 +11,7 @@ def wait_for(condition, timeout=TIMEOUT, *, what=None, interval=None):
 
     A failed assertion or an `OSError` counts as false, and is raised after `timeout` seconds. `what` describes the
     condition in the error; a function is called only then. Without an `interval`, the pause between two calls is a
-    tenth of the time waited so far, from 10 to 500 ms.
+    tenth of the time waited so far, or the time of the last call if that is longer, from 10 to 500 ms.
     """
     started = time.monotonic()
     while True:
@@ -24,4 +24,5 @@ def wait_for(condition, timeout=TIMEOUT, *, what=None, interval=None):
             if elapsed > timeout:
                 description = what() if callable(what) else what or "the condition"
                 raise AssertionError(f"not within {timeout} s: {description}: {error}") from error
-        time.sleep(interval or min(max(elapsed / 10, 0.01), 0.5))
+        call_seconds = time.monotonic() - started - elapsed
+        time.sleep(min(max(elapsed / 10, call_seconds, 0.01), 0.5) if interval is None else interval)
