@@ -58,7 +58,7 @@ def launch():
     """
     arguments = ["--no-proxy-server", "--host-resolver-rules=MAP *.example.com 127.0.0.1"]
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=arguments)
+        browser = playwright.chromium.launch(executable_path="/usr/bin/chromium-headless-shell", args=arguments)
         yield browser.new_context(**CONTEXT_OPTIONS)
         browser.close()
 
