@@ -38,7 +38,7 @@ def single_broker(start_cluster):
 @pytest.fixture
 def cluster(start_cluster):
     """A cluster of three brokers, which the test may kill."""
-    cluster = start_cluster(3, kafka=True, mqtt=True)
+    cluster = start_cluster(3, kafka=True, mqtt=True, default_timeouts=True)
     cluster.wait_for_preferred_coordinator()
     return cluster
 

@@ -27,7 +27,8 @@ def broker(start_cluster):
 
 @pytest.fixture
 def cluster(start_cluster):
-    return start_cluster(3, kafka=True, mqtt=True)
+    """Three brokers, which the test may kill."""
+    return start_cluster(3, kafka=True, mqtt=True, default_timeouts=True)
 
 
 def encode_string(value):
@@ -143,7 +144,8 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
 
 
 @pytest.mark.parametrize("qos", [0, 2])
-def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(cluster, mqtt_client, qos):
+def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(start_cluster, mqtt_client, qos):
+    cluster = start_cluster(3, mqtt=True)
     wait_for(lambda: '"state"' in cluster[1].http("/streams").text, what="the cluster supports streams")
     reader = mqtt_client(cluster[3], "reader").subscribe("edge/#", 1)
     writer, sent = mqtt_client(cluster[2], "writer"), 0
@@ -174,7 +176,9 @@ def test_a_will_is_published_when_its_broker_is_killed(cluster, mqtt_client):
     print(f"after {time.monotonic() - killed_at:.1f} s")
 
 
-def test_a_shared_subscription_spans_brokers_and_loses_nothing(cluster, mqtt_client):
+def test_a_shared_subscription_spans_brokers_and_loses_nothing(start_cluster, mqtt_client):
+    # An election before the kill could repeat a message.
+    cluster = start_cluster(3, mqtt=True)
     members = [mqtt_client(broker, f"member{broker.id}").subscribe("$share/g/work/#", 1) for broker in cluster]
     writer = mqtt_client(cluster[2], "writer")
 

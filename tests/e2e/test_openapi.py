@@ -6,7 +6,7 @@ and the same versions of the packages give the same requests, except for those t
 
 import pytest
 
-from support import TIMEOUT, run, wait_for
+from support import TIMEOUT, run
 
 EXCLUDED_ROUTES = [
     # Its body is Protocol Buffers in Snappy, which Schemathesis cannot write. test_metrics.py tests it.
@@ -66,7 +66,6 @@ def streaming_routes(document):
 def test_responses_conform_to_the_document(start_cluster, tmp_path, pytestconfig, scaled, phases, examples):
     # With the default limit, nearly all logins would be rate-limited before they are parsed.
     broker = start_cluster(1, "--max-logins=100000", auth=True)[1]
-    wait_for(lambda: broker.http("/readyz", key=None))
     excluded = EXCLUDED_ROUTES + streaming_routes(broker.http("/openapi.json", key=None).json())
     (tmp_path / "schemathesis.toml").write_text(CONFIG)
     (tmp_path / "hooks.py").write_text(HOOKS)

@@ -292,7 +292,7 @@ class History:
 
 
 def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start_cluster, scaled):
-    cluster, messages = start_cluster(3), scaled(MESSAGES)
+    cluster, messages = start_cluster(3, default_timeouts=True), scaled(MESSAGES)
     nemesis = Nemesis(cluster)
     try:
         nemesis.run(messages)

@@ -199,7 +199,7 @@ def webhook():
 def test_hostile_clients_do_not_affect_legitimate_ones(
     open_files_limit, start_cluster, processes, aklight, webhook, scaled
 ):
-    cluster, directory = start_cluster(3), processes.directory
+    cluster, directory = start_cluster(3, default_timeouts=True), processes.directory
     (directory / "rules.toml").write_text('[[rule]]\nname = "soak-alert"\nmatch = "soak/alert"\nfire = "> 80"\n')
     common = ["--id=legitimate", f"--brokers={cluster.addresses}"]
     producer = ["producer", *common, "--docker=off", f"--spool-dir={directory}/spool"]

@@ -127,7 +127,7 @@ class Bank:
 def test_balances_are_exact_while_brokers_and_instances_are_killed_and_paused(start_cluster, request, scaled, seconds):
     seed = request.config.getoption("seed") or random.randrange(1 << 32)
     print(f"--seed={seed}")
-    cluster, generator = start_cluster(3, auth=True, kafka=True), random.Random(seed)
+    cluster, generator = start_cluster(3, auth=True, kafka=True, default_timeouts=True), random.Random(seed)
     bank, faults = Bank(cluster, generator), collections.Counter()
 
     def coordinator():

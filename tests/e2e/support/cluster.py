@@ -9,6 +9,9 @@ from support.network import Connection, free_port, http
 from support.processes import run
 from support.wait import TIMEOUT, wait_for
 
+# With the default, unoptimized brokers on a busy host would hold elections that no test has caused.
+ELECTION_TIMEOUT = "1s"
+
 
 def new_secret(path):
     """Writes a cluster secret, and returns the key `root` as crates/auth/src/secret.rs derives it."""
@@ -36,6 +39,8 @@ class Broker:
     def start(self, *flags, command=None, **options):
         """Starts the process without waiting. `command` replaces `aklight broker`; `options` are those of `Process`."""
         cluster = self.cluster
+        if len(cluster.brokers) > 1 and not cluster.has_default_timeouts:
+            options["env"] = {"AKLIGHT_ELECTION_TIMEOUT": ELECTION_TIMEOUT} | options.get("env", {})
         flags = [f"--node-id={self.id}", f"--data-dir={self.data_dir}", *cluster.flags, *flags]
         flags += [f"--listen={self.address}", f"--listen-http={self.host}:{self.http_port}"]
         if len(cluster.brokers) > 1:
@@ -85,12 +90,25 @@ class Cluster:
     """`size` brokers of `program` (an `aklight`) with `flags`. `cluster[1]` is the first; iteration yields all.
 
     `processes` owns them, and its directory holds their data. With `auth`, clients need a key, and `key` is `root`'s.
-    With a `network` (see `support.namespaces`), each broker has a host of its own.
+    With a `network` (see `support.namespaces`), each broker has a host of its own. Tests of failover and benchmarks set
+    `default_timeouts`; other clusters use `ELECTION_TIMEOUT`.
     """
 
-    def __init__(self, processes, program, size=1, *flags, auth=False, kafka=False, mqtt=False, network=None):
+    def __init__(
+        self,
+        processes,
+        program,
+        size=1,
+        *flags,
+        auth=False,
+        kafka=False,
+        mqtt=False,
+        network=None,
+        default_timeouts=False,
+    ):
         self.processes, self.directory, self.program, self.flags = processes, processes.directory, program, flags
         self.has_auth, self.has_kafka, self.has_mqtt, self.network = auth, kafka, mqtt, network
+        self.has_default_timeouts = default_timeouts
         self.secret_file = self.directory / "cluster.secret"
         self.key = new_secret(self.secret_file) if auth else None
         self.brokers = {node_id: Broker(self, node_id) for node_id in range(1, size + 1)}
@@ -121,18 +139,19 @@ class Cluster:
         return self
 
     def wait_until_ready(self):
-        """Waits until each broker sees all brokers alive, and all name the same leader of partition 0."""
+        """Waits until each broker is ready and sees all brokers alive, and all name the same leader of partition 0."""
 
         def is_ready():
             for broker in self:
                 if broker.process.poll() is not None:
                     raise RuntimeError(f"broker {broker.id} has exited: {broker.process.output()[-2000:]}")
+                broker.http("/readyz?exclude=alerting", key=None)
                 lines = broker.listing("CLUSTER")
                 assert sum("|alive" in line for line in lines) == len(self.brokers), lines
             leaders = {broker.leader() for broker in self}
             return len(leaders) == 1 and None not in leaders
 
-        wait_for(is_ready, what="the brokers agree on a leader")
+        wait_for(is_ready, what="the brokers are ready")
 
     def wait_for_preferred_coordinator(self):
         """Waits until the last broker leads the metadata, and thus coordinates the Kafka groups.

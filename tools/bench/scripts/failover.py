@@ -46,7 +46,7 @@ def main():
     parser.add_argument("--programs", type=Path, default=ROOT / "target/release", metavar="DIR")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
-        cluster = Cluster(processes, options.programs / "aklight", 3).start()
+        cluster = Cluster(processes, options.programs / "aklight", 3, default_timeouts=True).start()
         results = sorted(measure(cluster, number) for number in range(1, options.rounds + 1))
     median, p90 = (results[int(len(results) * quantile)] for quantile in (0.5, 0.9))
     print(

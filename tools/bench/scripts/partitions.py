@@ -132,7 +132,7 @@ async def write_to_all(brokers, lines, before=lambda: None):
 
 def measure_aklight(processes, program, brokers, partitions, streams):
     replicas = math.ceil(partitions * min(brokers, 3) / brokers) + BUILT_IN_PARTITIONS
-    cluster = Cluster(processes, program, brokers, f"--max-replicas={replicas}").start()
+    cluster = Cluster(processes, program, brokers, f"--max-replicas={replicas}", default_timeouts=True).start()
     started = time.monotonic()
     lines = create_streams(cluster, partitions, streams)
     print(f"{partitions} partitions in {streams} streams were created in {time.monotonic() - started:.1f} s")

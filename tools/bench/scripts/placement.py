@@ -29,7 +29,7 @@ QUIESCENCE_SECONDS = 4
 
 
 def start(processes, program, size, *flags):
-    cluster = Cluster(processes, program, size, "--compression=none", *flags).start()
+    cluster = Cluster(processes, program, size, "--compression=none", *flags, default_timeouts=True).start()
     body = {"name": "s", "topics": ["s"], "partitions": PARTITIONS}
     wait_for(lambda: cluster[1].http("/streams/state") and cluster[1].http("/streams", json=body))
     cluster.wait_until_balanced()

@@ -25,7 +25,7 @@ MEMORY_PRODUCERS, MEMORY_STEPS = 16, 8
 
 
 def start(processes, program, size):
-    cluster = Cluster(processes, program, size, auth=True, kafka=True).start()
+    cluster = Cluster(processes, program, size, auth=True, kafka=True, default_timeouts=True).start()
     wait_for(lambda: cluster[1].http("/streams/state"))
     body = {"name": "t", "topics": ["t"], "partitions": PARTITIONS, "settings": {"retention_bytes": 600 << 20}}
     cluster[1].http("/streams", json=body)
