@@ -1,6 +1,6 @@
-"""The tasks of an operator in the web UI: three brokers with authentication, a consumer, a producer and containers.
+"""The tasks of an operator in the web UI: a broker with authentication, a consumer, a producer and containers.
 
-The tests share one cluster. Each creates the data that it changes, under names of its own. test_readme.py runs Add host
+The tests share the broker. Each creates the data that it changes, under names of its own. test_readme.py runs Add host
 and Connect in the installation that the README recommends.
 """
 
@@ -60,7 +60,7 @@ VIEWS = {
 
 @pytest.fixture(scope="module")
 def system(module_processes, aklight):
-    cluster = Cluster(module_processes, aklight, 3, "--self-scrape-interval=5s", auth=True, kafka=True).start()
+    cluster = Cluster(module_processes, aklight, 1, "--self-scrape-interval=5s", auth=True, kafka=True).start()
     broker, directory = cluster[1], module_processes.directory
     for name, role in (("ada", "admin"), ("vic", "viewer")):
         broker.http("/auth/register", json={"username": name, "permissions": [role]})
@@ -174,12 +174,25 @@ def viewer(chromium, system):
     yield from logged_in_page(chromium, system.broker, "vic")
 
 
+@pytest.fixture
+def cluster(start_cluster):
+    """Three brokers of the test's own."""
+    return start_cluster(3, auth=True)
+
+
+@pytest.fixture
+def cluster_page(chromium, cluster):
+    """A page of the first broker, which forwards changes to the leader of the metadata."""
+    cluster[1].http("/auth/register", json={"username": "ada", "permissions": ["admin"]})
+    yield from logged_in_page(chromium, cluster[1], "ada")
+
+
 def follow(page, name):
     page.get_by_role("link", name=name, exact=True).first.click()
 
 
 def expect_audit_entry(page, subject):
-    open_view(page, "#/access/audit?search=ada")
+    open_view(page, "#/access/audit?search=ada&last=15")
     expect(page.get_by_role("row").filter(has=page.get_by_role("cell", name=subject)).first).to_contain_text("allowed")
 
 
@@ -320,14 +333,19 @@ def test_a_target_shows_its_error_and_its_metric_is_pinned_and_gets_a_rule(page,
     expect_audit_entry(page, "target node")
 
 
-def test_the_retention_of_all_brokers_is_changed(page, system):
+def test_the_retention_of_all_brokers_is_changed(cluster_page, cluster):
+    page = cluster_page
     open_view(page, "#/settings/retention")
     use_dialog(page, "Change limits", "Save", {"Keep metrics for": "90s"})
     expect(page.locator("dialog .error")).to_contain_text("Keep metrics for: the limit must be at least one day")
     submit(page, "Save", {"Keep metrics for": "90d", "Keep messages for": "3d"})
     expect(page.locator("main")).to_contain_text(re.compile("Metrics are kept for90 d.*Messages are kept for3 d"))
-    wait_for(lambda: system.cluster[3].http("/streams/default").json()["effective"]["retention_ms"] == 3 * 86_400_000)
+    wait_for(lambda: cluster[3].http("/streams/default").json()["effective"]["retention_ms"] == 3 * 86_400_000)
     expect_audit_entry(page, "retention")
+
+    open_view(page, "#/cluster")
+    expect(page.get_by_role("cell", name="alive", exact=True)).to_have_count(3)
+    assert not accessibility_violations(page)
 
 
 def test_messages_are_published_and_read_by_time_by_offset_and_live(page, system):
@@ -368,6 +386,8 @@ def test_a_lagging_kafka_group_is_found_and_reset(page, system):
     open_view(page, "#/consumers")
     expect(row(page, "billing").locator("td").first).to_have_text("50")
     follow(page, "billing")
+    # A short range is loaded more often.
+    press(page, "5 min")
     expect(chart(page, "Lag in messages").locator(".current-value")).to_have_text("50")
     use_dialog(page, "Reset offsets", "Reset", {"Continue at": "earliest"})
     expect_status(page, "The lag is now 61")

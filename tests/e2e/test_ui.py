@@ -60,9 +60,11 @@ def page(context, broker, containers):
 
 
 @pytest.fixture(scope="module")
-def history_broker(module_processes, aklight):
+def history_broker(module_processes, aklight, screenshots):
     broker = Cluster(module_processes, aklight).start()[1]
-    data.send_history(broker)
+    # Only the pictures need the history of all containers.
+    tested = [spec for spec in data.CONTAINERS if spec["name"] in ("api", "postgres", "redis", "worker")]
+    data.send_history(broker, data.CONTAINERS if screenshots else tested)
     with data.live_samples(broker):
         yield broker
 

@@ -249,8 +249,8 @@ def live_samples(broker, containers=CONTAINERS):
         thread.join()
 
 
-def send_history(broker):
+def send_history(broker, containers):
     """Stores a month of samples. They are further apart the older they are."""
     for age_hours, until_hours, seconds in ((720, 24, 7200), (24, 1, 300), (1, 1 / 12, 60), (1 / 12, 0, 1)):
         times = range(now_ms() - int(age_hours * HOUR), now_ms() - int(until_hours * HOUR), seconds * 1000)
-        send(broker, *(as_late(records_at(ts)) for ts in times))
+        send(broker, *(as_late(records_at(ts, containers)) for ts in times))
