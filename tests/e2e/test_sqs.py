@@ -110,6 +110,45 @@ def is_empty(sqs, url):
     return all(attribute(sqs, url, f"ApproximateNumberOfMessages{kind}") == "0" for kind in ("", "NotVisible"))
 
 
+@pytest.fixture
+def moto_sources(tmp_path):
+    """A directory with moto's SQS tests, which only its source archive contains. The archive is cached in target/."""
+    name = f"moto-{MOTO_VERSION}"
+    archive = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / f"{name}.tar.gz"
+    if not archive.exists():
+        download = ["download", "--no-deps", "--no-binary=moto", f"--dest={archive.parent}", f"moto=={MOTO_VERSION}"]
+        run(sys.executable, "-m", "pip", *download)
+    assert hashlib.sha256(archive.read_bytes()).hexdigest() == MOTO_SHA256, archive
+    run("tar", "-xf", archive, "-C", tmp_path, f"{name}/tests/__init__.py", f"{name}/tests/test_sqs")
+    return tmp_path / name
+
+
+# It comes first, because the shared cluster would use CPU time while it runs.
+@pytest.mark.parametrize(
+    "omitted",
+    [
+        pytest.param(MOTO_TIMED, id="untimed"),
+        pytest.param(set(), id="all", marks=[pytest.mark.full, pytest.mark.exclusive]),
+    ],
+)
+def test_the_suite_of_moto_passes_except_for_the_known_differences(broker, moto_sources, omitted):
+    (moto_sources / "tests/conftest.py").write_text(MOTO_CONFTEST.format(omitted=omitted))
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {
+        **aws_variables(broker),
+        "TEST_SERVER_MODE": "true",
+        "TEST_SERVER_MODE_ENDPOINT": broker.url,
+        "MOTO_CALL_RESET_API": "false",
+    }
+    report = moto_sources / "report.xml"
+    flags = ["--disable-plugin-autoload", "--tb=short", f"--junit-xml={report}", "tests/test_sqs/test_sqs.py"]
+    output = run(sys.executable, "-m", "pytest", *flags, cwd=moto_sources, env=environment, status=1)
+
+    cases = [case for case in ElementTree.parse(report).iter("testcase") if case.find("skipped") is None]
+    failed = {case.get("name") for case in cases if any(part.tag in ("failure", "error") for part in case)}
+    assert failed == MOTO_FAILING, output
+    assert len(cases) - len(failed) == MOTO_PASSING - len(omitted)
+
+
 def test_messages_are_sent_received_and_deleted_through_different_brokers(clients):
     one, two, three = clients
     url = one.create_queue(QueueName="plain")["QueueUrl"]
@@ -180,7 +219,7 @@ def test_a_long_poll_gets_a_message_whose_visibility_timeout_ends(clients):
     assert time.monotonic() - started > 0.9
 
 
-def test_an_earlier_receipt_changes_the_visibility_timeout(clients):
+def test_an_earlier_receipt_extends_the_visibility_timeout(clients):
     sqs = clients[0]
     url = sqs.create_queue(QueueName="extended", Attributes={"VisibilityTimeout": "1"})["QueueUrl"]
     sqs.send_message(QueueUrl=url, MessageBody="x")
@@ -190,9 +229,11 @@ def test_an_earlier_receipt_changes_the_visibility_timeout(clients):
 
     entry = {"Id": "1", "ReceiptHandle": receipt, "VisibilityTimeout": 900}
     assert len(sqs.change_message_visibility_batch(QueueUrl=url, Entries=[entry])["Successful"]) == 1
+    sqs.change_message_visibility(QueueUrl=url, ReceiptHandle=receipt, VisibilityTimeout=1200)
     assert not sqs.receive_message(QueueUrl=url).get("Messages")
-    sqs.change_message_visibility(QueueUrl=url, ReceiptHandle=receipt, VisibilityTimeout=0)
-    assert receive(sqs, url)[0]["Attributes"]["ApproximateReceiveCount"] == "3"
+    # This would be an extension if the timeout were still 600 or 900 seconds.
+    with pytest.raises(ClientError, match="shorter timeout"):
+        sqs.change_message_visibility(QueueUrl=url, ReceiptHandle=receipt, VisibilityTimeout=1000)
 
 
 def test_a_message_of_a_batch_is_delayed_for_at_most_15_minutes(clients):
@@ -287,41 +328,3 @@ def test_a_supervised_celery_worker_continues_after_a_restart_of_the_broker(clus
         wait_for(lambda: has_run(2))
     finally:
         workers[-1].stop()
-
-
-@pytest.fixture
-def moto_sources(tmp_path):
-    """A directory with moto's SQS tests, which only its source archive contains. The archive is cached in target/."""
-    name = f"moto-{MOTO_VERSION}"
-    archive = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / f"{name}.tar.gz"
-    if not archive.exists():
-        download = ["download", "--no-deps", "--no-binary=moto", f"--dest={archive.parent}", f"moto=={MOTO_VERSION}"]
-        run(sys.executable, "-m", "pip", *download)
-    assert hashlib.sha256(archive.read_bytes()).hexdigest() == MOTO_SHA256, archive
-    run("tar", "-xf", archive, "-C", tmp_path, f"{name}/tests/__init__.py", f"{name}/tests/test_sqs")
-    return tmp_path / name
-
-
-@pytest.mark.parametrize(
-    "omitted",
-    [
-        pytest.param(MOTO_TIMED, id="untimed"),
-        pytest.param(set(), id="all", marks=[pytest.mark.full, pytest.mark.exclusive]),
-    ],
-)
-def test_the_suite_of_moto_passes_except_for_the_known_differences(broker, moto_sources, omitted):
-    (moto_sources / "tests/conftest.py").write_text(MOTO_CONFTEST.format(omitted=omitted))
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {
-        **aws_variables(broker),
-        "TEST_SERVER_MODE": "true",
-        "TEST_SERVER_MODE_ENDPOINT": broker.url,
-        "MOTO_CALL_RESET_API": "false",
-    }
-    report = moto_sources / "report.xml"
-    flags = ["--disable-plugin-autoload", "--tb=short", f"--junit-xml={report}", "tests/test_sqs/test_sqs.py"]
-    output = run(sys.executable, "-m", "pytest", *flags, cwd=moto_sources, env=environment, status=1)
-
-    cases = [case for case in ElementTree.parse(report).iter("testcase") if case.find("skipped") is None]
-    failed = {case.get("name") for case in cases if any(part.tag in ("failure", "error") for part in case)}
-    assert failed == MOTO_FAILING, output
-    assert len(cases) - len(failed) == MOTO_PASSING - len(omitted)

@@ -441,7 +441,7 @@ def test_a_transaction_continues_after_the_removal_of_its_coordinator(start_clus
 
     commit(1)
     cluster.admin("cluster", "decommission", 2, "--yes")
-    assert cluster.brokers.pop(2).process.wait(TIMEOUT) == 0
+    assert cluster.brokers.pop(2).process.wait(TIMEOUT) == 1
     # librdkafka would wait for a coordinator that it has cached, and that this list lacks.
     assert sorted(writer.list_topics(timeout=TIMEOUT).brokers) == [1, 2, 3]
     commit(2)

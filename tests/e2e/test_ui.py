@@ -673,13 +673,15 @@ def test_a_proxy_that_requires_a_login_is_reported(open_through_proxy):
 
 
 def test_a_script_that_never_loads_is_reported_and_reloading_stops(context, open_through_proxy):
-    context.clock.install()
+    # The page schedules each reload with a timer. Playwright's clock would hide which script has failed.
+    context.add_init_script("""{
+        const schedule = window.setTimeout;
+        window.timers = 0;
+        window.setTimeout = (callback, delay) => { window.timers += 1; return schedule(callback, delay / 4); };
+    }""")
     page = open_through_proxy(FORWARD + "location /page/lib/session.js { return 502; }")
     expect(page.locator("#notice")).to_contain_text(re.compile(r"Failed to load \S+/session\.js"))
-    page.evaluate("isSamePage = true; navigation.addEventListener('navigate', () => { isSamePage = false })")
-    # This is longer than the longest delay before a reload.
-    context.clock.run_for(60_000)
-    assert page.evaluate("window.isSamePage")
+    assert page.evaluate("window.timers") == 0
 
 
 def test_a_proxy_that_buffers_the_stream_is_reported_unless_the_stream_works(open_through_proxy):
