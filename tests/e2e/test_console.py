@@ -50,8 +50,8 @@ VIEWS = {
     "messages": "#/topics/messages?match=sales/%23",
     "stream": "#/streams/default",
     "consumer": "#/consumers/kafka/accounting",
-    "queue": "#/queues/parcels",
-    "dead-letters": "#/queues/parcels.dead",
+    "queue": "#/queues/exports",
+    "dead-letters": "#/queues/exports.dead",
     **{name: f"#/{name}" for name in ("topics", "streams", "consumers", "queues", "jobs", "connect", "cluster")},
     **{part: f"#/settings/{part}" for part in ("channels", "targets", "retention")},
     **{part: f"#/access/{part}" for part in ("users", "keys", "account", "audit")},
@@ -140,13 +140,13 @@ def examples(system):
     add_lagging_group(system, "accounting", "sales/receipts")
     open_transactions(system, "bookings", "booking")
 
-    broker.http("/messages/queues", json={"name": "parcels", "attempts": 1})
-    path = "/messages/messages/queue/parcels"
+    broker.http("/messages/queues", json={"name": "exports", "attempts": 1})
+    path = "/messages/messages/queue/exports"
     for _ in range(2):
         broker.http(path, json={"data": HOSTILE})
     [message] = broker.http(f"{path}?max=1&wait=20").json()["messages"]
     broker.http(f"{path}/{message['receipt']}/return", json={"reason": HOSTILE})
-    wait_for(lambda: broker.http("/messages/queues/parcels.dead").json()["counts"]["waiting"])
+    wait_for(lambda: broker.http("/messages/queues/exports.dead").json()["counts"]["waiting"])
 
 
 def logged_in_page(chromium, broker, name, **options):
@@ -457,8 +457,8 @@ def test_a_viewer_sees_every_view_and_can_change_nothing(viewer):
         *(("PUT", f"settings/{kind}/x", {}) for kind in ("channels", "rules", "targets", "charts", "retention")),
         ("GET", "settings/channels"),
         ("POST", "auth/join-tokens", {"host": "x", "brokers": "x:1"}),
-        ("POST", "messages/queues/parcels/purge", {}),
-        ("GET", "messages/queues/parcels/messages"),
+        ("POST", "messages/queues/exports/purge", {}),
+        ("GET", "messages/queues/exports/messages"),
         ("POST", "messages/consumers/accounting/reset", {"to": "latest"}),
         ("POST", "messages/transactions/abort", {"id": "booking"}),
     ):
