@@ -36,8 +36,7 @@ def cluster(start_cluster):
 def key(cluster):
     """The key of the applications, which is not an administrator's."""
     permissions = [f"--permission={text}" for text in ("read #", "write #", "consumer counter")]
-    # Accounts can be created only after every broker has reported its format version.
-    return wait_for(lambda: cluster.add_key("application", *permissions))
+    return cluster.add_key("application", *permissions)
 
 
 @pytest.fixture

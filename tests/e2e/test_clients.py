@@ -43,7 +43,6 @@ def proxy_port():
 def broker(module_processes, aklight, proxy_port):
     flags = [f"--public-url=http://localhost:{proxy_port}"]
     cluster = Cluster(module_processes, aklight, 1, *flags, auth=True, kafka=True, mqtt=True).start()
-    wait_for(lambda: cluster[1].request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
     return cluster[1]
 
 

@@ -8,7 +8,6 @@ from support.kafka_clients import consume, consumer
 
 def test_a_kafka_group_has_its_true_lag_and_can_be_reset(start_cluster):
     cluster = start_cluster(3, kafka=True)
-    cluster.wait_for_preferred_coordinator()
 
     def consumers(*arguments, broker=1, **options):
         return run(cluster.program, "consumers", *arguments, f"--http=127.0.0.1:{cluster[broker].http_port}", **options)

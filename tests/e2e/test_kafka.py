@@ -38,17 +38,13 @@ def single_broker(start_cluster):
 @pytest.fixture
 def cluster(start_cluster):
     """A cluster of three brokers, which the test may kill."""
-    cluster = start_cluster(3, kafka=True, mqtt=True, default_timeouts=True)
-    cluster.wait_for_preferred_coordinator()
-    return cluster
+    return start_cluster(3, kafka=True, mqtt=True, default_timeouts=True)
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(module_processes, aklight):
     """A cluster of three brokers, in which each test has topics and groups of its own."""
-    cluster = Cluster(module_processes, aklight, 3, kafka=True).start()
-    cluster.wait_for_preferred_coordinator()
-    return cluster
+    return Cluster(module_processes, aklight, 3, kafka=True).start()
 
 
 def test_kcat_writes_and_reads_with_each_compression(single_broker):

@@ -146,7 +146,6 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
 @pytest.mark.parametrize("qos", [0, 2])
 def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(start_cluster, mqtt_client, qos):
     cluster = start_cluster(3, mqtt=True)
-    wait_for(lambda: '"state"' in cluster[1].http("/streams").text, what="the cluster supports streams")
     reader = mqtt_client(cluster[3], "reader").subscribe("edge/#", 1)
     writer, sent = mqtt_client(cluster[2], "writer"), 0
     with ThreadPoolExecutor() as pool:

@@ -130,7 +130,6 @@ def start_consumer(broker, processes, aklight, receiver):
     options = [f"--brokers={broker.address}", f"--offsets-dir={directory}/offsets", f"--rules={directory}/rules.toml"]
     processes.start("consumer", aklight, "consumer", *options, "--group-wait=1s", env=environment)
     wait_for(lambda: len(broker.listing("LAST|consumers/+")) > 1, what="the consumer runs")
-    wait_for(lambda: broker.request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
 
 
 @pytest.mark.full

@@ -81,8 +81,6 @@ def aws_variables(broker):
 def cluster(module_processes, aklight):
     """Three brokers. The variables of the AWS clients name the first."""
     cluster = Cluster(module_processes, aklight, 3).start()
-    # The first queue is created only after every broker has reported its format version.
-    wait_for(lambda: cluster[1].request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
     with pytest.MonkeyPatch.context() as patch:
         for name, value in aws_variables(cluster[1]).items():
             patch.setenv(name, value)

@@ -92,7 +92,7 @@ def test_old_records_and_samples_move_to_s3_and_an_outage_loses_nothing(processe
     cluster = Cluster(processes, aklight, 3, *flags, "--self-scrape-interval=1s", auth=True, kafka=True).start(
         env=s3.env
     )
-    wait_for(lambda: cluster.admin("stream", "add", "logs", "logs"))
+    cluster.admin("stream", "add", "logs", "logs")
     count = 12 * LOCAL_BYTES // RECORD_BYTES
     produce(cluster[1], range(count))
     now_ms = int(time.time()) * 1000
@@ -147,7 +147,7 @@ def test_a_new_replica_gets_no_uploaded_record_and_a_corrupt_object_is_an_error(
     )
     objects.mkdir()
     cluster = Cluster(processes, aklight, 3, f"--object-store={objects}").start()
-    wait_for(lambda: cluster.admin("stream", "add", "logs", "logs", "--replicas=1", "--local-retention-size=1MiB"))
+    cluster.admin("stream", "add", "logs", "logs", "--replicas=1", "--local-retention-size=1MiB")
     for numbers in (range(60), range(60, 100)):
         produce(cluster[1], numbers)
         wait_until_uploaded(cluster)

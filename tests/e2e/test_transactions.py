@@ -31,7 +31,7 @@ TRANSFERS_PER_SECOND = 100
 
 def create_topic(cluster, name, partitions=1, **fields):
     body = {"name": name, "topics": [name], "partitions": partitions} | fields
-    wait_for(lambda: cluster[1].http("/streams/state") and cluster[1].http("/streams", json=body))
+    cluster[1].http("/streams", json=body)
 
 
 def payloads(broker, topic):
@@ -53,7 +53,7 @@ class Bank:
 
     def __init__(self, cluster, generator):
         permissions = [f"--permission={it}" for it in ("read #", "write #", "consumer bank", "consumer bank-restore")]
-        key = wait_for(lambda: cluster.add_key("bank", *permissions))
+        key = cluster.add_key("bank", *permissions)
         for topic in ("transfers", "entries"):
             create_topic(cluster, topic, PARTITIONS)
         create_topic(cluster, "balances", PARTITIONS, settings={"cleanup": "compact", "compaction_lag_ms_max": 5000})

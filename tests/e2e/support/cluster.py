@@ -153,19 +153,6 @@ class Cluster:
 
         wait_for(is_ready, what="the brokers are ready")
 
-    def wait_for_preferred_coordinator(self):
-        """Waits until the last broker leads the metadata, and thus coordinates the Kafka groups.
-
-        The leadership moves there some seconds after the start. librdkafka's admin client does not follow it, and
-        neither does a consumer that is being closed, whose member then stays in its group.
-        """
-
-        def coordinators():
-            views = [broker.http("/cluster").json() for broker in self]
-            return {group["leader"] for view in views for group in view["groups"] if group["group"] == "metadata"}
-
-        wait_for(lambda: coordinators() == {max(self.brokers)}, what="the last broker is the coordinator")
-
     def admin(self, *arguments, **options):
         """Runs an `aklight` command that logs in with the cluster secret, such as `keys` or `users`."""
         login = [f"--cluster-secret-file={self.secret_file}"] if self.has_auth else []
