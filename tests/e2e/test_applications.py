@@ -163,11 +163,18 @@ def counter(cluster, key):
     counter.reader.close()
 
 
-def test_quix_streams_restores_its_counts_and_its_windows_of_event_time(cluster, start_application, counter):
+# The next test also kills brokers under Quix Streams.
+@pytest.mark.parametrize("kills_brokers", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_quix_streams_restores_its_counts_and_its_windows_of_event_time(
+    cluster, start_application, counter, kills_brokers
+):
     first = start_application("quix_counter.py", "first", "at-least-once")
     counter.read("counts", "sums")
     counter.send_and_verify()
-    counter.kill_brokers()
+    if kills_brokers:
+        counter.kill_brokers()
+    # Compaction needs a later state of each key.
+    counter.send_and_verify()
     flood_and_compact(cluster)
     counter.send_and_verify()
     assert first.stop() == 0
@@ -184,6 +191,12 @@ def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluste
             return True
         first.send_signal(signal.SIGCONT)
 
+    def abort_transactions():
+        transactions = json.loads(cluster.admin("transactions", "--output=json"))
+        for transaction in transactions:
+            cluster.admin("transactions", "abort", transaction["id"], "--yes")
+        return not transactions
+
     first = start_application("quix_counter.py", "first", "exactly-once")
     counter.read("counts", "sums")
     counter.send_and_verify()
@@ -191,8 +204,7 @@ def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluste
     wait_for(has_uncommitted_results, interval=0.1)
     first.kill()
     # Quix Streams uses a new transactional id at each start, so the old transaction would be open for a minute.
-    for transaction in json.loads(cluster.admin("transactions", "--output=json")):
-        cluster.admin("transactions", "abort", transaction["id"], "--yes", check=False)
+    wait_for(abort_transactions, what="no transaction is open")
     start_application("quix_counter.py", "second", "exactly-once")
     counter.send_and_verify()
     assert counter.received == sum(map(len, counter.results.values()))

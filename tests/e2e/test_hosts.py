@@ -61,7 +61,7 @@ def test_a_file_system_agrees_with_df_and_is_reported_when_it_becomes_read_only(
     wait_for(lambda: newest(broker, file_system(written))["fs_read_only"] == 1)
     assert not newest(broker, file_system(archive))
     assert "has become read-only" in run(
-        broker.cluster.program, "doctor", f"--brokers={broker.address}", f"--http={broker.url[7:]}", check=False
+        broker.cluster.program, "doctor", f"--brokers={broker.address}", f"--http={broker.url[7:]}", status=1
     )
 
 
@@ -95,7 +95,9 @@ def test_zfs_is_measured_by_its_pool_and_without_its_cache(broker, start_produce
 @pytest.fixture
 def pinned_container():
     name = f"aklight-e2e-pinned-{os.getpid()}"
-    run("docker", "run", "--detach", f"--name={name}", "--cpuset-cpus=0", "debian:bookworm-slim", "sleep", "600")
+    # A change of the host's networks would abort the requests of the browsers in other tests.
+    flags = [f"--name={name}", "--cpuset-cpus=0", "--network=none"]
+    run("docker", "run", "--detach", *flags, "debian:bookworm-slim", "sleep", "600")
     yield name
     run("docker", "rm", "--force", name)
 

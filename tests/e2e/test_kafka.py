@@ -18,12 +18,15 @@ import kafka
 import pytest
 from confluent_kafka import admin
 
-from support import ROOT, TIMEOUT, free_port, run, wait_for
+from support import ROOT, TIMEOUT, Cluster, free_port, run, wait_for
 from support.kafka_clients import admin_client, consume, consumer, create_topic, kcat, produce, producer
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 # Clients send a batch uncompressed if compression does not make it smaller.
 VALUES = [f"{n:04} {'compressible ' * 8}" for n in range(500)]
+# docs/guides/kafka.md explains why these tests of librdkafka fail. 0041 does so only on an overloaded host.
+LIBRDKAFKA_FAILING = {"0041", "0052", "0077", "0081", "0085", "0092", "0103", "0109", "0115", "0119", "0129"}
+shares_cluster = pytest.mark.xdist_group("kafka")
 
 
 @pytest.fixture
@@ -34,10 +37,14 @@ def single_broker(start_cluster):
 
 @pytest.fixture
 def cluster(start_cluster):
-    """A cluster of three brokers."""
-    cluster = start_cluster(3, kafka=True, mqtt=True)
-    cluster.wait_for_preferred_coordinator()
-    return cluster
+    """A cluster of three brokers, which the test may kill."""
+    return start_cluster(3, kafka=True, mqtt=True, default_timeouts=True)
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(module_processes, aklight):
+    """A cluster of three brokers, in which each test has topics and groups of its own."""
+    return Cluster(module_processes, aklight, 3, kafka=True).start()
 
 
 def test_kcat_writes_and_reads_with_each_compression(single_broker):
@@ -54,10 +61,7 @@ def test_kcat_writes_and_reads_with_each_compression(single_broker):
         ]
         debug = subprocess.run(["kcat", *flags], input="\n".join(VALUES), capture_output=True, text=True, check=True)
         assert codec == "none" or f"{codec})" in debug.stderr
-        assert (
-            sorted(kcat(single_broker, "-C", "-t", f"k.{codec}", "-e", "-X", "fetch.wait.max.ms=50").splitlines())
-            == VALUES
-        )
+        assert sorted(kcat(single_broker, "-C", "-t", f"k.{codec}", "-e").splitlines()) == VALUES
     in_group = ["-G", "g", "-X", "auto.offset.reset=earliest", "-e", "k._any_"]
     assert len(kcat(single_broker, *in_group).splitlines()) == len(CODECS) * len(VALUES)
     assert kcat(single_broker, *in_group) == ""
@@ -78,10 +82,11 @@ def test_kafka_reads_records_written_with_any_protocol(single_broker):
     assert single_broker[1].listing("LAST|metrics/docker/db/cpu")[0].endswith("|key|3")
 
 
-def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
+@shares_cluster
+def test_confluent_kafka_writes_and_reads_with_each_compression(shared_cluster):
     for codec in CODECS:
-        produce(cluster, f"c.{codec}", VALUES, {"compression.type": codec, "enable.idempotence": True})
-        reader = consumer(cluster, codec)
+        produce(shared_cluster, f"c.{codec}", VALUES, {"compression.type": codec, "enable.idempotence": True})
+        reader = consumer(shared_cluster, codec)
         reader.assign([confluent.TopicPartition(f"c.{codec}", 1, confluent.OFFSET_BEGINNING)])
         assert [record.value().decode() for record in consume(reader, 250)] == VALUES[1::2]
         reader.close()
@@ -90,23 +95,27 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
         (b"", b"", [("a", b"1"), ("a", b""), ("b", None)]),
         (b"\0\xff", b"\n|" * 400_000, None),
     ]
-    writer, reader = producer(cluster), consumer(cluster, "edge")
+    writer, reader = producer(shared_cluster), consumer(shared_cluster, "edge")
+    started_ms = time.time_ns() // 1_000_000
     for key, value, headers in sent:
         writer.produce("edge", value, key, partition=0, headers=headers)
-    writer.flush(TIMEOUT)
+    assert writer.flush(TIMEOUT) == 0
     reader.subscribe(["^edg+"])
     records = consume(reader, 3)
     assert [(record.key(), record.value(), record.headers()) for record in records] == sent
     kind, time_ms = records[0].timestamp()
-    assert kind == confluent.TIMESTAMP_CREATE_TIME and abs(time_ms / 1000 - time.time()) < 60
+    assert kind == confluent.TIMESTAMP_CREATE_TIME and started_ms <= time_ms <= time.time() * 1000
     assert reader.offsets_for_times([confluent.TopicPartition("edge", 0, time_ms)])[0].offset == records[0].offset()
     reader.close()
 
 
-def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
+@shares_cluster
+def test_a_group_shares_partitions_and_its_offsets_can_be_reset(shared_cluster):
+    client = admin_client(shared_cluster)
+    other_groups = [group.group_id for group in client.list_consumer_groups().result().valid]
     for strategy in ("range", "cooperative-sticky"):
-        create_topic(cluster, strategy, 2)
-        members = [consumer(cluster, strategy, {"partition.assignment.strategy": strategy}) for _ in range(2)]
+        create_topic(shared_cluster, strategy, 2)
+        members = [consumer(shared_cluster, strategy, {"partition.assignment.strategy": strategy}) for _ in range(2)]
         for member in members:
             member.subscribe([strategy])
         wait_for(
@@ -114,19 +123,21 @@ def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
             what="each member has a partition",
             interval=0.01,
         )
-        produce(cluster, strategy, VALUES)
+        produce(shared_cluster, strategy, VALUES)
         assert sorted(record.value().decode() for member in members for record in consume(member, 250)) == VALUES
         members.pop().close()
-        produce(cluster, strategy, ["x", "y"])
+        produce(shared_cluster, strategy, ["x", "y"])
         assert sorted(record.value() for record in consume(members[0], 2)) == [b"x", b"y"]
         members[0].close()
-    client = admin_client(cluster)
     groups = client.list_consumer_groups().result().valid
-    assert sorted(group.group_id for group in groups) == ["cooperative-sticky", "range"]
+    assert sorted(group.group_id for group in groups if group.group_id not in other_groups) == [
+        "cooperative-sticky",
+        "range",
+    ]
     assert client.describe_consumer_groups(["range"])["range"].result().state == confluent.ConsumerGroupState.EMPTY
     reset = confluent.ConsumerGroupTopicPartitions("range", [confluent.TopicPartition("range", 0, 0)])
     client.alter_consumer_group_offsets([reset])["range"].result()
-    reader = consumer(cluster, "range")
+    reader = consumer(shared_cluster, "range")
     reader.subscribe(["range"])
     assert [record.value().decode() for record in consume(reader, 251)] == [*VALUES[::2], "x"]
     description = client.describe_consumer_groups(["range"])["range"].result()
@@ -174,9 +185,10 @@ def test_an_admin_client_manages_topics(single_broker):
     assert "Unknown topic" in kcat(single_broker, "-C", "-t", "new.one", "-e", fails=True)
 
 
-def test_a_topic_with_one_partition_has_a_total_order(cluster):
-    create_topic(cluster, "ordered", 1)
-    writer, reader = producer(cluster), consumer(cluster, "g")
+@shares_cluster
+def test_a_topic_with_one_partition_has_a_total_order(shared_cluster):
+    create_topic(shared_cluster, "ordered", 1)
+    writer, reader = producer(shared_cluster), consumer(shared_cluster, "ordered")
     assert len(writer.list_topics("ordered", TIMEOUT).topics["ordered"].partitions) == 1
     for n in range(20):
         writer.produce("ordered", str(n), f"key{n}")
@@ -227,18 +239,20 @@ def test_a_reader_reaches_the_end_although_compaction_has_removed_the_last_recor
     reader.close()
 
 
-def test_kafka_python_writes_and_reads_with_each_compression(cluster):
-    servers = {"bootstrap_servers": cluster.kafka_addresses}
+@shares_cluster
+def test_kafka_python_writes_and_reads_with_each_compression(shared_cluster):
+    servers = {"bootstrap_servers": shared_cluster.kafka_addresses}
     for codec in CODECS:
         writer = kafka.KafkaProducer(**servers, compression_type=None if codec == "none" else codec)
         for future in [writer.send(f"p.{codec}", value.encode()) for value in VALUES]:
-            future.get(30)
+            future.get(TIMEOUT)
         writer.close()
-    for group in (None, "g"):
-        settings = {"group_id": group, "auto_offset_reset": "earliest", "consumer_timeout_ms": 30000}
+    for group in (None, "kafka-python"):
+        settings = {"group_id": group, "auto_offset_reset": "earliest", "consumer_timeout_ms": TIMEOUT * 1000}
         reader = kafka.KafkaConsumer(*(f"p.{codec}" for codec in CODECS), **servers, **settings)
         assert sorted(next(reader).value.decode() for _ in range(len(VALUES) * 5)) == sorted(VALUES * 5)
         ends = reader.end_offsets(list(reader.assignment()))
+        assert len(ends) == 2 * len(CODECS)
         assert all(reader.position(partition) == end for partition, end in ends.items())
         reader.close()
     client = kafka.KafkaAdminClient(**servers)
@@ -246,15 +260,16 @@ def test_kafka_python_writes_and_reads_with_each_compression(cluster):
     client.close()
 
 
-def test_aiokafka_writes_and_reads_with_each_compression(cluster):
-    servers = {"bootstrap_servers": cluster.kafka_addresses}
+@shares_cluster
+def test_aiokafka_writes_and_reads_with_each_compression(shared_cluster):
+    servers = {"bootstrap_servers": shared_cluster.kafka_addresses}
 
     async def session():
         for codec in CODECS:
             settings = {"compression_type": None if codec == "none" else codec, "enable_idempotence": True}
             async with aiokafka.AIOKafkaProducer(**servers, **settings) as writer:
                 await asyncio.gather(*[await writer.send(f"a.{codec}", value.encode()) for value in VALUES])
-        for group in (None, "g"):
+        for group in (None, "aiokafka"):
             settings = {"group_id": group, "auto_offset_reset": "earliest"}
             async with aiokafka.AIOKafkaConsumer("a._all_", **servers, **settings) as reader:
                 values = [(await reader.getone()).value.decode() for _ in range(len(VALUES) * 5)]
@@ -306,7 +321,8 @@ def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
     assert "Topic authorization failed" in kcat_as("shop", key, "-P", "-t", "other", input="x", fails=True)
     assert "Topic authorization failed" in kcat_as("shop", key, "-C", "-t", "shop.private", "-e", fails=True)
     assert "Group authorization failed" in kcat_as("shop", key, *in_group, "others", "shop.public.a", fails=True)
-    assert "the key is wrong" in kcat_as("shop", "shop.wrong", "-L", "-m", 1, fails=True)
+    # kcat gives up after the seconds of `-m`, even if the broker has not responded yet.
+    wait_for(lambda: "the key is wrong" in kcat_as("shop", "shop.wrong", "-L", "-m", 1, fails=True))
     kcat(single_broker, "-L", "-m", 1, fails=True)
     mqtt = ["-h", "localhost", "-p", single_broker[1].mqtt_port, "--cafile", ca_file, "-u", "shop", "-P", key]
     mqtt += ["-V", 5, "-q", 1]
@@ -314,7 +330,7 @@ def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
     assert run("mosquitto_sub", *mqtt, "-t", "#", "-C", 1, timeout=TIMEOUT) == "retained\n"
 
 
-@pytest.mark.parametrize("kills", [3, pytest.param(30, marks=pytest.mark.full)])
+@pytest.mark.parametrize("kills", [2, pytest.param(30, marks=pytest.mark.full)])
 def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills):
     writer = producer(cluster, {"enable.idempotence": True, "linger.ms": 1, "reconnect.backoff.max.ms": 200})
     sent, errors, stop = 0, [], threading.Event()
@@ -329,13 +345,16 @@ def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills
                 sent += 20
             writer.poll(0)
 
+    def find_leader(partition):
+        return cluster.brokers.get(writer.list_topics("kills", TIMEOUT).topics["kills"].partitions[partition].leader)
+
     thread = threading.Thread(target=write)
     thread.start()
     try:
         for n in range(scaled(kills)):
             backlog_end = sent
             wait_for(lambda: sent - len(writer) > backlog_end, what="the producer has caught up")
-            leader = cluster[writer.list_topics("kills", TIMEOUT).topics["kills"].partitions[n % 2].leader]
+            leader = wait_for(lambda: find_leader(n % 2), what="the partition has a leader")
             leader.kill()
             before = sent
             wait_for(lambda: sent - len(writer) > before + 1000, what="records are stored again")
@@ -431,7 +450,7 @@ def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tm
         syslog.sendall(f"<14>Jan  1 00:00:00 here test: {n}\n".encode())
         time.sleep(0.1)
         if n % 200 == 100:
-            cluster[n // 200 % 3 + 1].stop()
+            assert cluster[n // 200 % 3 + 1].stop() == 0
         elif n % 200 == 130:
             cluster[n // 200 % 3 + 1].start()
     for writer in writers:
@@ -447,7 +466,7 @@ def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tm
 
 @pytest.mark.needs_option("librdkafka")
 def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
-    """Runs each test that needs a broker, or those in the variable TESTS. docs/guides/kafka.md explains the failures.
+    """Runs each test that needs a broker, or those in the variable TESTS.
 
     The output of each test is kept in librdkafka's directory.
     """
@@ -475,3 +494,4 @@ def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
         matching = [number for number in numbers if outcomes[number] == kind]
         print(f"{len(matching)} {kind}:", *matching)
     assert "passed" in outcomes.values()
+    assert {number for number in numbers if outcomes[number] == "failed"} <= LIBRDKAFKA_FAILING

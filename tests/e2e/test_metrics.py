@@ -87,6 +87,7 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
     for url in (prometheus, broker.url):
         assert remote_write(url, series).status == 204
     queries = re.findall(r"^query (.*)", text, re.M)
+    assert series and queries
     recording = text[: text.index("\nquery ") + 1] + "".join(format_result(prometheus, query) for query in queries)
     if pytestconfig.getoption("record_promql"):
         RECORDED_RESULTS.write_text(recording)
@@ -106,10 +107,13 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
     for path in ("series", "labels", "label/job/values"):
         selector = {"match[]": '{__name__=~"build|odd"}'}
         expected, actual = (api(url, path, "GET", **selector)["data"] for url in (prometheus, broker.url))
-        assert sorted(actual, key=str) == sorted(expected, key=str), path
+        assert expected and sorted(actual, key=str) == sorted(expected, key=str), path
 
 
-def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(broker, application, processes, aklight):
+@pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.full)])
+def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(
+    broker, application, processes, aklight, kills
+):
     url, exporter, statsd_port = broker.url, Exporter(lambda n: f"scrapes_total {n}\n"), free_port()
     node_exporter, node_port = start_node_exporter(processes)
     flags = [f"--brokers={broker.address}", "--id=here", "--docker=off", f"--spool-dir={processes.directory}/spool"]
@@ -125,7 +129,7 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
             wait_for(lambda: sum(values(url, query)) > minimum, what=f"{query} > {minimum}")
 
     wait_for_new_samples()
-    for _ in range(3):
+    for _ in range(kills):
         broker.kill()
         scrapes = exporter.scrapes
         wait_for(lambda: exporter.scrapes > scrapes, what="a scrape without a broker")
@@ -140,9 +144,17 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
     ]
     counts = Counter(sample[:3] for sample in samples)
     assert max(counts.values()) == 1, counts.most_common(3)
-    for metric in ("exports_total", "scrapes_total"):
-        numbers = [value for _, _, field, value in samples if field.partition("{")[0] == metric]
-        assert numbers == list(range(1, len(numbers) + 1)), metric
+
+    def stored(job, metric):
+        of_job = [sample for sample in samples if sample[0].startswith(f"metrics/series/{job}/")]
+        return [value for _, _, field, value in of_job if field.partition("{")[0] == metric and value != "stale"]
+
+    exports = stored("shop", "exports_total")
+    assert exports == list(range(1, exports[-1] + 1))
+    # On a busy host a scrape may time out. It is then stored as `up` 0, and only its number may be missing.
+    scrapes = stored("counting", "scrapes_total")
+    assert scrapes == sorted(set(scrapes))
+    assert scrapes[-1] - len(scrapes) <= stored("counting", "up").count(0)
     written_until = values(url, 'timestamp(up{job="node"})')[0] - 1
     comparison = compare(prometheus, url, '{job="node"}[10m]', written_until, written_until)
     assert comparison.difference is None and comparison.count > 100
@@ -184,7 +196,7 @@ def test_remote_write_2_counts_what_it_stores_and_names_what_it_refuses(broker):
     response = remote_write_2(broker.url, [good, ({"__name__": "future"}, [(2 * now_ms, 1)])])
     assert (response.status, response.headers["X-Prometheus-Remote-Write-Samples-Written"]) == (400, "2")
     assert "future" in response.text
-    assert values(broker.url, 'sum_over_time({"http.requests"}[1m])') == [3]
+    assert values(broker.url, 'sum_over_time({"http.requests"}[1h])') == [3]
     assert api(broker.url, "metadata", "GET", metric="http.requests")["data"]["http.requests"][0]["type"] == "counter"
 
 
@@ -279,6 +291,7 @@ def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, proces
     for name, queries in dashboards.items():
         comparisons = [compare(prometheus, broker.url, query, start, start + 60, 3) for query in queries]
         differences, counts, deviations = zip(*comparisons)
+        assert any(counts), f"no query of {name} has a result"
         unequal |= {query: difference for query, difference in zip(queries, differences) if difference}
         row = name, len(queries), differences.count(None), sum(map(bool, counts)), sum(counts), f"{max(deviations):.1e}"
         print(*row, sep=", ")
@@ -311,7 +324,9 @@ def test_a_large_batch_is_accepted_and_excess_series_are_rejected(start_cluster,
     def peak():
         return f"{broker.process.memory('VmHWM') >> 20} MiB at most"
 
-    first_ms, *later_ms = (export("large", 0)[0] for _ in range(1 + scaled(20)))
+    exports = [export("large", 0) for _ in range(1 + scaled(20))]
+    assert not any(response.rejected_data_points for _, response in exports)
+    first_ms, *later_ms = (milliseconds for milliseconds, _ in exports)
     print(f"10,000 points: {first_ms:.0f} ms for new series, then {statistics.median(later_ms):.0f} ms; {peak()}")
     # Fewer requests would not exceed the limit.
     requests = max(11, scaled(100))

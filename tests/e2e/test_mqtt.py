@@ -27,7 +27,8 @@ def broker(start_cluster):
 
 @pytest.fixture
 def cluster(start_cluster):
-    return start_cluster(3, kafka=True, mqtt=True)
+    """Three brokers, which the test may kill."""
+    return start_cluster(3, kafka=True, mqtt=True, default_timeouts=True)
 
 
 def encode_string(value):
@@ -89,7 +90,7 @@ def test_an_offline_client_misses_nothing(broker, scaled, count):
     values = "".join(f"{n:0100}\n" for n in range(count))
     kcat(broker.cluster, "-P", "-p", 0, "-t", "missed.a", input=values)
     # A new process shows the memory that the delivery needs, without what the writes have left allocated.
-    broker.stop()
+    assert broker.stop() == 0
     broker.cluster.start()
     before = peak = memory_mb(broker)
     with ThreadPoolExecutor() as pool:
@@ -143,8 +144,8 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
 
 
 @pytest.mark.parametrize("qos", [0, 2])
-def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(cluster, mqtt_client, qos):
-    wait_for(lambda: '"state"' in cluster[1].http("/streams").text, what="the cluster supports streams")
+def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(start_cluster, mqtt_client, qos):
+    cluster = start_cluster(3, mqtt=True)
     reader = mqtt_client(cluster[3], "reader").subscribe("edge/#", 1)
     writer, sent = mqtt_client(cluster[2], "writer"), 0
     with ThreadPoolExecutor() as pool:
@@ -174,7 +175,9 @@ def test_a_will_is_published_when_its_broker_is_killed(cluster, mqtt_client):
     print(f"after {time.monotonic() - killed_at:.1f} s")
 
 
-def test_a_shared_subscription_spans_brokers_and_loses_nothing(cluster, mqtt_client):
+def test_a_shared_subscription_spans_brokers_and_loses_nothing(start_cluster, mqtt_client):
+    # An election before the kill could repeat a message.
+    cluster = start_cluster(3, mqtt=True)
     members = [mqtt_client(broker, f"member{broker.id}").subscribe("$share/g/work/#", 1) for broker in cluster]
     writer = mqtt_client(cluster[2], "writer")
 
@@ -205,7 +208,7 @@ def test_thousands_of_idle_connections_are_served(open_files_limit, start_cluste
         idle = memory_mb(broker)
         list(pool.map(lambda n: raw_subscribe(connections[n], f"devices/{n}/set"), range(count)))
     after = memory_mb(broker)
-    broker.request(f"PRODUCE|devices/{count - 1}/set||on")
+    assert broker.request(f"PRODUCE|devices/{count - 1}/set||on").startswith("ACK")
     assert connections[-1].recv(99).endswith(b"on")
     print(f"{before:.0f} MB before, {idle:.0f} MB with {count} sessions, {after:.0f} MB with a subscription each")
 
@@ -230,7 +233,7 @@ def test_expired_sessions_leave_no_state(broker, scaled, count, expiry_seconds, 
     # The broker returns memory to the system only after a pause.
     time.sleep(scaled(settle_seconds))
     after = memory_mb(broker)
-    broker.stop()
+    assert broker.stop() == 0
     (checkpoint,) = broker.data_dir.glob("metadata.log/checkpoint*")
     assert b"once-" not in checkpoint.read_bytes()
     print(f"{stored} sessions after {scaled(count)} connections, then 0; {before:.0f}, {peak:.0f} and {after:.0f} MB")
@@ -251,6 +254,7 @@ def test_the_suite_of_eclipse_paho_passes(start_cluster, pytestconfig):
             except (AssertionError, subprocess.TimeoutExpired):
                 failed.append(name)
     print(f"{len(passed)} passed; failed: {failed}")
+    assert passed
     # These two expect that an unauthenticated client lacks one permission.
     assert failed == ["test_subscribe_failure"] * 2
 

@@ -130,7 +130,6 @@ def start_consumer(broker, processes, aklight, receiver):
     options = [f"--brokers={broker.address}", f"--offsets-dir={directory}/offsets", f"--rules={directory}/rules.toml"]
     processes.start("consumer", aklight, "consumer", *options, "--group-wait=1s", env=environment)
     wait_for(lambda: len(broker.listing("LAST|consumers/+")) > 1, what="the consumer runs")
-    wait_for(lambda: broker.request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
 
 
 @pytest.mark.full
@@ -145,13 +144,15 @@ def test_a_host_with_too_many_topics_does_not_silence_another(start_cluster, pro
     print(f"alert {victim.longest_alert:.2f} s")
 
 
-@pytest.mark.exclusive
 @pytest.mark.parametrize(
     "flags, resources, seconds",
     [
         (SMALL_LIMITS, ["series", "queue_bytes", "stored_bytes"], 0),
         pytest.param(
-            SMALL_LIMITS[:2], ["series", "partitions", "queue_entries", "topics"], 600, marks=pytest.mark.full
+            SMALL_LIMITS[:2],
+            ["series", "partitions", "queue_entries", "topics"],
+            600,
+            marks=[pytest.mark.full, pytest.mark.exclusive],
         ),
     ],
 )
@@ -177,8 +178,9 @@ def test_one_account_cannot_hurt_another(start_cluster, processes, aklight, scal
             return [alert for text in receiver.texts("") for alert in json.loads(text)["alerts"]]
 
         print(*refusals.values(), sep="\n")
-        assert "queue hog holds" in refusals.pop("queue_bytes", "queue hog holds")
-        assert all("hog has used its quota of the" in text for text in refusals.values())
+        for resource in ("connections", *resources):
+            expected = "queue hog holds" if resource == "queue_bytes" else "hog has used its quota of the"
+            assert expected in refusals[resource]
         wait_for(lambda: any(it["rule"] == "quota-exceeded" and "hog" in it["text"] for it in alerts()))
         assert any("a flood of alerts from web1" in it["text"] for it in alerts())
         assert sum("/web1/" in it["topic"] for it in alerts()) < 1000

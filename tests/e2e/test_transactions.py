@@ -31,7 +31,7 @@ TRANSFERS_PER_SECOND = 100
 
 def create_topic(cluster, name, partitions=1, **fields):
     body = {"name": name, "topics": [name], "partitions": partitions} | fields
-    wait_for(lambda: cluster[1].http("/streams/state") and cluster[1].http("/streams", json=body))
+    cluster[1].http("/streams", json=body)
 
 
 def payloads(broker, topic):
@@ -53,7 +53,7 @@ class Bank:
 
     def __init__(self, cluster, generator):
         permissions = [f"--permission={it}" for it in ("read #", "write #", "consumer bank", "consumer bank-restore")]
-        key = wait_for(lambda: cluster.add_key("bank", *permissions))
+        key = cluster.add_key("bank", *permissions)
         for topic in ("transfers", "entries"):
             create_topic(cluster, topic, PARTITIONS)
         create_topic(cluster, "balances", PARTITIONS, settings={"cleanup": "compact", "compaction_lag_ms_max": 5000})
@@ -127,7 +127,7 @@ class Bank:
 def test_balances_are_exact_while_brokers_and_instances_are_killed_and_paused(start_cluster, request, scaled, seconds):
     seed = request.config.getoption("seed") or random.randrange(1 << 32)
     print(f"--seed={seed}")
-    cluster, generator = start_cluster(3, auth=True, kafka=True), random.Random(seed)
+    cluster, generator = start_cluster(3, auth=True, kafka=True, default_timeouts=True), random.Random(seed)
     bank, faults = Bank(cluster, generator), collections.Counter()
 
     def coordinator():
@@ -404,6 +404,8 @@ def is_coordinator(broker):
     return error_code == 0
 
 
+# A change of the host's networks would abort the requests of the browsers in other tests.
+@pytest.mark.exclusive
 def test_brokers_that_cannot_reach_each_other_agree_on_one_coordinator(processes, aklight):
     with NamespaceNetwork() as network:
         cluster = Cluster(processes, aklight, 3, auth=True, network=network)
@@ -439,7 +441,7 @@ def test_a_transaction_continues_after_the_removal_of_its_coordinator(start_clus
 
     commit(1)
     cluster.admin("cluster", "decommission", 2, "--yes")
-    cluster.brokers.pop(2).process.wait(TIMEOUT)
+    assert cluster.brokers.pop(2).process.wait(TIMEOUT) == 1
     # librdkafka would wait for a coordinator that it has cached, and that this list lacks.
     assert sorted(writer.list_topics(timeout=TIMEOUT).brokers) == [1, 2, 3]
     commit(2)

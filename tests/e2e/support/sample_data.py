@@ -5,7 +5,7 @@ import math
 import random
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 
 from support.network import Connection
@@ -233,13 +233,12 @@ def consumer_status():
 def live_samples(broker, containers=CONTAINERS):
     """Stores events and alerts, then sends samples and a consumer's status once a second. `containers` may change."""
     send(broker, [*map(info, containers), *events(), *alerts()])
+    send(broker, records_at(now_ms() // 1000 * 1000, containers) + consumer_status())
     stopped = threading.Event()
 
     def run():
         while not stopped.wait(1 - time.time() % 1):
-            # A test may be restarting the broker.
-            with suppress(OSError):
-                send(broker, records_at(now_ms(), list(containers)) + consumer_status())
+            send(broker, records_at(now_ms(), list(containers)) + consumer_status())
 
     thread = threading.Thread(target=run)
     thread.start()
@@ -250,8 +249,8 @@ def live_samples(broker, containers=CONTAINERS):
         thread.join()
 
 
-def send_history(broker):
+def send_history(broker, containers):
     """Stores a month of samples. They are further apart the older they are."""
     for age_hours, until_hours, seconds in ((720, 24, 7200), (24, 1, 300), (1, 1 / 12, 60), (1 / 12, 0, 1)):
         times = range(now_ms() - int(age_hours * HOUR), now_ms() - int(until_hours * HOUR), seconds * 1000)
-        send(broker, *(as_late(records_at(ts)) for ts in times))
+        send(broker, *(as_late(records_at(ts, containers)) for ts in times))
