@@ -140,13 +140,13 @@ def examples(system):
     add_lagging_group(system, "accounting", "sales/receipts")
     open_transactions(system, "bookings", "booking")
 
-    broker.http("/messages/queues", json={"name": "exports", "attempts": 1})
+    broker.http("/messages/queues", json={"name": "exports", "max_attempts": 1})
     path = "/messages/messages/queue/exports"
     for _ in range(2):
         broker.http(path, json={"data": HOSTILE})
     [message] = broker.http(f"{path}?max=1&wait=20").json()["messages"]
     broker.http(f"{path}/{message['receipt']}/return", json={"reason": HOSTILE})
-    wait_for(lambda: broker.http("/messages/queues/exports.dead").json()["counts"]["waiting"])
+    wait_for(lambda: broker.http("/messages/queues/exports.dead").json()["counts"]["ready"])
 
 
 def logged_in_page(chromium, broker, name, **options):

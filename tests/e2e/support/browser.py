@@ -1,6 +1,7 @@
 """Opens the web UI in a headless Chromium, and reads what it shows."""
 
 import re
+import shutil
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -58,7 +59,8 @@ def launch():
     """
     arguments = ["--no-proxy-server", "--host-resolver-rules=MAP *.example.com 127.0.0.1"]
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path="/usr/bin/chromium-headless-shell", args=arguments)
+        # Without Debian's package, Playwright uses its own build.
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium-headless-shell"), args=arguments)
         yield browser.new_context(**CONTEXT_OPTIONS)
         browser.close()
 
