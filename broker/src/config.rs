@@ -145,7 +145,7 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_RACK", value_name = "NAME")]
     pub rack: Option<String>,
 
-    /// Raft's election timeout, from 250ms to 5s. A failed leader is replaced after about three times as long. Raise it
+    /// Raft's election timeout, from 250ms to 1250ms. A failed leader is replaced after about three times as long. Raise it
     /// if leaders change on slow or overloaded hosts
     #[arg(long, env = "AKLIGHT_ELECTION_TIMEOUT", default_value = "250ms", value_name = "DURATION", value_parser = parse_election_timeout)]
     pub election_timeout: ElectionTimeout,

@@ -18,7 +18,7 @@ use crate::blocking::block_on;
 use crate::error::StoreError;
 use crate::partition::query::query_all;
 use crate::partition::{Partition, PartitionProxy};
-use crate::read::barrier::{READ_TIMEOUT, ReadScope};
+use crate::read::barrier::ReadScope;
 use crate::read::latest::{self, LatestRecord, LatestRecords};
 use crate::read::pattern_watch::PatternWatch;
 use crate::read::queries::{
@@ -78,10 +78,12 @@ impl StoreHandle {
     /// Like [`Self::read_barrier`], but fails if that cannot be confirmed.
     ///
     /// # Errors
-    /// `Unavailable` after two seconds.
+    /// `Unavailable` after the time of two elections.
     #[boxed]
     pub async fn strict_read_barrier<'a>(&'a self, scope: ReadScope<'a>) -> Result<(), StoreError> {
-        let caught_up = barrier::catch_up(&self.store.partitions, scope, READ_TIMEOUT).await;
+        let caught_up =
+            barrier::catch_up(&self.store.partitions, scope, self.store.partitions.read_timeout())
+                .await;
         caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 

@@ -52,7 +52,7 @@ impl StoreHandle {
     pub async fn streams(&self) -> Result<Vec<StreamView>, StoreError> {
         let acl = self.principal.acl()?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
-        drop(self.store.metadata.barrier(READ_TIMEOUT).await);
+        drop(self.store.metadata.barrier(self.store.partitions.read_timeout()).await);
         let (streams, replicas) = (self.store.partitions.streams(), self.broker_count());
         Ok(streams
             .iter()

@@ -183,6 +183,11 @@ impl Partitions {
         })
     }
 
+    /// See [`crate::ElectionTimeout::read_timeout`].
+    pub fn read_timeout(&self) -> std::time::Duration {
+        self.context.peers.election_timeout().read_timeout()
+    }
+
     /// Waits until each of these partitions of the table is open or deleted.
     pub async fn wait_until_open(&self, ids: &[PartitionId]) {
         let mut commits = self.commits.subscribe();

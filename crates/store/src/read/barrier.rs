@@ -22,9 +22,8 @@ use crate::partition::{Partition, PartitionProxy, Partitions};
 use crate::replication::{ProposeError, confirm_current};
 use crate::streams::StreamTable;
 
-/// How long a read waits for the leader to confirm that the local replica is up to date. This is enough for two
-/// elections. If no response comes, for example because there is no majority to elect a leader, the read uses the
-/// replica anyway and may return stale data. A read that returns before this timeout is linearizable.
+/// How long a request waits for the leader to confirm that the local replica is up to date, before it fails with an
+/// error that can be retried.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A shorter wait for a partition's leader. It is used when the broker can reply to its client even without the
@@ -62,13 +61,14 @@ impl ReadScope<'_> {
 }
 
 /// Like [`catch_up`], but tolerates a leader that does not confirm that a local replica is up to date. The function then
-/// waits the full [`READ_TIMEOUT`], and the read that follows may see stale data.
+/// waits the full [`Partitions::read_timeout`], and the read that follows may see stale data. A read that returns
+/// earlier is linearizable.
 ///
 /// # Errors
 /// `Unavailable` if a partition of which this broker has no replica cannot be reached.
 pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) -> Result<(), StoreError> {
-    let timeout = sleep(READ_TIMEOUT);
-    if let Err(error) = catch_up(partitions, scope, READ_TIMEOUT).await {
+    let timeout = sleep(partitions.read_timeout());
+    if let Err(error) = catch_up(partitions, scope, partitions.read_timeout()).await {
         tracing::debug!(%error, "a read may return stale data");
         timeout.await;
         let streams = partitions.streams();
@@ -76,7 +76,7 @@ pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) -> Resu
         remote.retain(|id| streams.assignment(*id).is_some() && partitions.local(*id).is_none());
         let proxies =
             remote.into_iter().map(|id| partitions.find(id)).collect::<Result<Vec<_>, _>>()?;
-        Box::pin(confirm(&proxies, Instant::now())).await.into_iter().collect::<Result<(), _>>()?;
+        confirm(&proxies, Instant::now()).await.into_iter().collect::<Result<(), _>>()?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The election timeout, and the other intervals of leader election, which are derived from it.
 //!
-//! They affect only how soon a failed leader is replaced. No guarantee depends on them.
+//! They affect only how soon a failed leader is replaced. Raft's safety does not depend on them.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -22,9 +22,10 @@ impl Default for ElectionTimeout {
 }
 
 impl ElectionTimeout {
-    /// The valid timeouts. With the longest, an election still ends within the 30 seconds for which Kafka's clients
-    /// wait for a response.
-    pub const RANGE: RangeInclusive<Duration> = Duration::from_millis(250)..=Duration::from_secs(5);
+    /// The valid timeouts. With the longest, a failover still ends within the five seconds for which a write waits
+    /// for a leader, and so well within the lease of a consumer.
+    pub const RANGE: RangeInclusive<Duration> =
+        Duration::from_millis(250)..=Duration::from_millis(1250);
 
     /// Returns `None` if `timeout` is not in [`Self::RANGE`].
     #[must_use]
@@ -61,6 +62,12 @@ impl ElectionTimeout {
     /// election timers have all expired, so they would otherwise split the vote.
     pub(crate) fn campaign_delay(self) -> Duration {
         self.0 * 12 / 5
+    }
+
+    /// How long a read waits for the leader to confirm that the local replica is up to date. This is enough for two
+    /// elections.
+    pub(crate) fn read_timeout(self) -> Duration {
+        self.0 * 8
     }
 
     /// How long a replica keeps its permit to campaign. That allows for several attempts.

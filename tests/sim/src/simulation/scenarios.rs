@@ -62,7 +62,7 @@ impl Scenario {
     pub(super) fn election_timeout(self) -> ElectionTimeout {
         match self {
             Self::LongElectionTimeout => {
-                ElectionTimeout::new(Duration::from_secs(2)).expect("it is in the range")
+                ElectionTimeout::new(*ElectionTimeout::RANGE.end()).expect("it is in the range")
             }
             _ => ElectionTimeout::default(),
         }
@@ -97,7 +97,7 @@ fn long_election_timeout(simulation: &mut Simulation) -> Result<()> {
     let before = simulation.view(2)?;
 
     simulation.host(1)?.pause();
-    simulation.run_for(Duration::from_secs(3))?;
+    simulation.run_for(Duration::from_secs(2))?;
     simulation.host(1)?.resume();
     simulation.run_for(Duration::from_secs(2))?;
     ensure_unchanged(&before, &simulation.view(2)?)?;
