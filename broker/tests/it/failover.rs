@@ -41,7 +41,12 @@ fn acknowledged_records_and_deduplication_survive_killing_all_brokers() {
     load.wait_for_more(2 * ACKS);
     cluster.kill_all();
     let acks = load.stop();
-    cluster.start_all();
+    (1..=3).for_each(|id| cluster.spawn(id));
+    // Broker 3 remembers the leaders from before the restart, which are alive but do not lead yet.
+    cluster.process(3).wait_for_log("serves clients on ");
+    wait_until("broker 3 is ready", || cluster.get(3, "/readyz").0 == 200);
+    assert_ne!(cluster.group(3, "partition 0").expect("a view")["term"], 1);
+    cluster.wait_until_ready();
     let stored = cluster.records(2);
     acks.iter().for_each(|acks| acks.check(&stored));
     // The PRODUCE_ONCE producer sends all its records again, to each broker. No record may be stored twice.

@@ -61,7 +61,7 @@ use crate::series::SeriesTasks;
 use crate::series::limits::SeriesLimiter;
 use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
-use crate::streams::{Assignment, StreamDefaults, StreamTable};
+use crate::streams::{Assignment, SERIES_STREAM_ID, StreamDefaults, StreamTable};
 use crate::telemetry::Telemetry;
 use crate::timestamp::TimestampGenerator;
 
@@ -460,7 +460,9 @@ impl NodeContext {
             (defaults, metadata.state().watch_retention()),
             self.shared_quota_bytes.clone(),
         );
-        let is_new_cluster = !has_entries && matches!(bootstrap, BootstrapMode::Members(_));
+        // A first start may have been interrupted.
+        let is_incomplete = !has_entries || streams.by_id(SERIES_STREAM_ID).is_none();
+        let is_new_cluster = is_incomplete && matches!(bootstrap, BootstrapMode::Members(_));
         Ok(StartedGroups { metadata, partitions: Arc::new(partitions), own_info, is_new_cluster })
     }
 

@@ -106,7 +106,8 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
         let status = partition.status();
         // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
         let has_leader =
-            status.leader.is_some_and(|leader| store.failure_detector.is_alive(leader));
+            status.leader.is_some_and(|leader| store.failure_detector.is_alive(leader))
+                && partition.group().has_confirmed_leader();
         // The election in a new partition does not make the whole broker unready.
         let is_new = !store.partitions.is_default(partition.id)
             && partition.group().applied() <= Some(aklight_common::RaftIndex(1));

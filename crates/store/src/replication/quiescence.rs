@@ -230,6 +230,16 @@ impl RaftGroup {
         }
     }
 
+    /// Whether the group has had a leader since this broker started. Until then, [`Self::role`] may name the one from
+    /// before the restart.
+    pub fn has_confirmed_leader(&self) -> bool {
+        self.is_leader()
+            || self.is_quiescent()
+            || self.raft().is_some_and(|raft| {
+                raft.server_metrics().borrow_watched().last_leader_contact.is_some()
+            })
+    }
+
     /// Whether the leader's lease lasts. After it, the next update usually comes before the follower would campaign.
     fn has_leader_contact(&self) -> bool {
         self.raft()
