@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+use aklight_common::boxed;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -29,6 +30,7 @@ impl AccountSemaphore {
     }
 
     /// Waits for a permit.
+    #[boxed]
     pub async fn acquire(&self, account: &str) -> AccountPermit {
         // Acquiring fails only if a semaphore is closed, and these never are.
         let account_permit = self.account_semaphore(account).acquire_owned().await.ok();

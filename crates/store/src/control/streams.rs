@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::AUDIT_TOPIC;
-use aklight_common::{BrokerId, Offset, Pattern};
+use aklight_common::{BrokerId, Offset, Pattern, boxed};
 use aklight_protocol::api::StreamSettings;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +43,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
 ///
 /// # Errors
 /// The reason why the table refuses the change, or `Unavailable` if the metadata cannot be written.
+#[boxed]
 pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), StoreError> {
     store.partitions.streams().apply(&change)?;
     store.metadata.write(&MetadataCommand::Stream(change.clone())).await?;
@@ -61,6 +62,7 @@ pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), S
 ///
 /// # Errors
 /// `Unknown` if that takes too long. The stream exists regardless.
+#[boxed]
 pub async fn wait_until_writable(store: &Store, stream: u64) -> Result<(), StoreError> {
     let streams = store.partitions.streams();
     let ids: Vec<_> = streams.by_id(stream).into_iter().flat_map(|it| it.partitions()).collect();

@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::PartitionId;
+use aklight_common::{PartitionId, boxed};
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -44,6 +44,7 @@ const ID_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
 ///
 /// # Errors
 /// When it is not certain that the command is stored.
+#[boxed]
 pub async fn change_transactions(
     store: &Store,
     change: TransactionChange,
@@ -56,6 +57,7 @@ pub async fn change_transactions(
 ///
 /// # Errors
 /// Those of [`change_transactions`].
+#[boxed]
 pub async fn replace_producer(
     store: &Store,
     (key, replaces): (&str, u64),
@@ -84,6 +86,7 @@ pub fn is_marked(store: &Store, transaction: &TransactionMetadata) -> bool {
 ///
 /// # Errors
 /// When it is not certain that every partition has stored its marker.
+#[boxed]
 pub async fn write_markers(
     store: &Store,
     transaction: &TransactionMetadata,

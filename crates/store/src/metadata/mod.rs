@@ -469,6 +469,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// When the command cannot be written in time.
+    #[boxed]
     pub async fn write(&self, command: &MetadataCommand) -> Result<(), MetadataError> {
         let body = serde_json::to_vec(command);
         let body = body.map_err(|e| MetadataError::Unavailable(e.to_string()))?.into();

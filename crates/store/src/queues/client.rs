@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use aklight_common::BrokerId;
+use aklight_common::{BrokerId, boxed};
 use aklight_queue::MessageSelector;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -26,6 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// When no leader responds in time, or the leader has no space for the records.
+#[boxed]
 pub async fn send_to_leader(
     partition: &Partition,
     mut request: QueueRequest,

@@ -125,6 +125,7 @@ async fn catch_up_with(
 }
 
 /// Brings partitions up to date. Returns a result for each; that of a deleted partition is a success.
+#[boxed]
 pub async fn confirm(
     proxies: &[Arc<PartitionProxy>],
     deadline: Instant,
