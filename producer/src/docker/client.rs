@@ -225,7 +225,11 @@ impl DockerClient {
     /// # Errors
     /// When there is no response, or the response is not valid.
     pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
-        self.get_json("/containers/json", "?all=true").await
+        self.get_json("/containers/json", "?all=true", |json| {
+            let containers: Vec<Value> = serde_json::from_value(json)?;
+            containers.into_iter().map(parse_valid_fields).collect()
+        })
+        .await
     }
 
     /// Returns the details of a container, or `None` if it does not exist.
@@ -233,7 +237,8 @@ impl DockerClient {
     /// # Errors
     /// When there is no response, or the response is not valid.
     pub async fn inspect(&self, id: &str) -> Result<Option<ContainerInspectResponse>, EngineError> {
-        none_if_not_found(self.get_json(&format!("/containers/{id}/json"), "").await.map(Some))
+        let path = format!("/containers/{id}/json");
+        none_if_not_found(self.get_json(&path, "", parse_valid_fields).await.map(Some))
     }
 
     /// Returns the measurements of a container, or `None` if it does not exist. Podman also sends none for a container
@@ -312,18 +317,19 @@ impl DockerClient {
         Ok(EventStream { events: events.await?, transport })
     }
 
-    /// Requests the description of containers, which [`parse_valid_fields`] parses in place of bollard.
-    async fn get_json<T: DeserializeOwned>(
+    /// Requests JSON, which `parse` parses in place of bollard.
+    async fn get_json<T>(
         &self,
         path: &str,
         query: &str,
+        parse: fn(Value) -> Result<T, Error>,
     ) -> Result<T, EngineError> {
         let ApiVersion(major, minor) = self.version;
         let uri = format!("/v{major}.{minor}{path}{query}");
         let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
         let request = |_| async {
             let body = transport.clone().get(uri).await?;
-            parse_valid_fields(serde_json::from_slice(&body)?)
+            parse(serde_json::from_slice(&body)?)
         };
         self.call_with_transport(&transport, path, request).await
     }
