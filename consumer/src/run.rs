@@ -84,6 +84,9 @@ impl ConsumerSettings {
         progress: EvalProgress,
     ) -> anyhow::Result<ExitCode> {
         let Self { args, config, rules, notifiers, heartbeat, policy, clock } = self;
+        let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
+        dead_letter_file.check_version()?;
+
         file_mode::restrict(&args.offsets_dir, |name| {
             state_file::is_consumer_file(&args.offsets_dir, name)
         });
@@ -142,7 +145,6 @@ impl ConsumerSettings {
         }
         let out = anstream::AutoStream::auto(std::io::stdout());
         let console = Console::new(Box::new(out), args.output, args.samples);
-        let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
         let group_wait_ms = u64::try_from(args.group_wait.as_millis()).unwrap_or(u64::MAX);
         let parts = EngineParts {
             evaluator: RuleEvaluator::new(rules.list),

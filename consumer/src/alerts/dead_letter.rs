@@ -80,6 +80,15 @@ impl DeadLetterFile {
         &self.path
     }
 
+    /// Checks that dead letters of this format version can be appended.
+    ///
+    /// # Errors
+    /// `OtherVersion` if there are some of another one.
+    pub fn check_version(&self) -> Result<(), DeadLetterError> {
+        check_version(&self.path)?;
+        check_version(&self.retry_path())
+    }
+
     /// Appends a dead letter to the file, durably.
     ///
     /// # Errors
@@ -112,8 +121,7 @@ impl DeadLetterFile {
     /// is lost then.
     pub fn take(&self) -> Result<Vec<DeadLetter>, DeadLetterError> {
         let path = self.retry_path();
-        check_version(&self.path)?;
-        check_version(&path)?;
+        self.check_version()?;
 
         if !path.exists() {
             match std::fs::rename(&self.path, &path) {
