@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: ${{ fromJSON(inputs.steps || '["style", "test", "e2e", "lint", "simulation", "jobs"]') }}
+        step: ${{ fromJSON(inputs.steps || '["style", "test", "e2e", "lint", "simulation", "jobs", "instructions"]') }}
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4

@@ -16,7 +16,7 @@ jobs:
   full:
     uses: ./.github/workflows/ci.yml
     with:
-      steps: '["standalone", "long-test", "instructions", "long-simulation", "images long-e2e"]'
+      steps: '["standalone", "long-test", "long-simulation", "images long-e2e"]'
 
   advisories:
     strategy:
