@@ -38,12 +38,12 @@ fn webhooks(urls: &str, template: Option<&str>) -> Vec<Notifier> {
     build_notifiers(&args, &fast_policy())
 }
 
-fn email_notifier(address: SocketAddr) -> Notifier {
+fn email_notifier(address: SocketAddr, policy: &RetryPolicy) -> Notifier {
     let mut args = ChannelArgs::default();
     args.email.smtp_url = format!("smtp://{address}").parse().ok();
     args.email.smtp_from = Some("AKLight <alerts@example.org>".to_owned());
     args.email.smtp_to = Some("anna@example.org, ben@example.org".to_owned());
-    build_notifiers(&args, &fast_policy()).remove(0)
+    build_notifiers(&args, policy).remove(0)
 }
 
 fn new_notification(id: u64, destination: Destination) -> PendingNotification {
@@ -74,7 +74,12 @@ async fn send_webhook(server: &MockServer) -> Vec<DeliveryEvent> {
 }
 
 async fn send_email(server: &MailServer) -> Vec<DeliveryEvent> {
-    send(email_notifier(server.address), new_notification(7, email_destination()), false).await
+    send(
+        email_notifier(server.address, &fast_policy()),
+        new_notification(7, email_destination()),
+        false,
+    )
+    .await
 }
 
 /// Starts a fake webhook server. It sends `responses` to the first requests, one each, and accepts all later requests.
@@ -362,7 +367,7 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
         refused_recipient: "ben@",
         ..MailServerConfig::default()
     });
-    let notifier = email_notifier(server.address);
+    let notifier = email_notifier(server.address, &fast_policy());
     let notifications =
         (7..).zip(notifier.destinations()).map(|(id, to)| new_notification(id, to)).collect();
     let events = send_all(notifier, fast_policy(), notifications, false).await;
@@ -403,7 +408,9 @@ async fn an_unresponsive_smtp_connection_times_out_and_is_retried() {
         unresponsive_connections: 1,
         ..MailServerConfig::default()
     });
-    let events = send_email(&server).await;
+    let notifier = email_notifier(server.address, &timeout_policy());
+
+    let events = send(notifier, new_notification(7, email_destination()), false).await;
     assert_eq!(events, [SENT]);
     assert_eq!(server.mails().len(), 1);
 }
@@ -412,7 +419,7 @@ async fn an_unresponsive_smtp_connection_times_out_and_is_retried() {
 async fn delivery_to_an_unreachable_mail_server_expires() {
     let unreachable = aklight_app::port_reservation::reserve(0).expect("a port");
     let events = send_all(
-        email_notifier(unreachable),
+        email_notifier(unreachable, &fast_policy()),
         short_policy(),
         vec![new_notification(7, email_destination())],
         false,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use assert_cmd::cargo::cargo_bin;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use parking_lot::{Condvar, Mutex};
 
@@ -143,9 +144,14 @@ impl RunningProcess {
         found.unwrap_or_else(|| panic!("{text:?} is not in the log"))
     }
 
-    /// Sends a signal.
+    /// Sends a signal. After SIGSTOP, waits until all threads have stopped, which takes a while on a busy host.
     pub fn signal(&self, signal: Signal) {
         send(self.pid(), signal);
+        if signal == Signal::SIGSTOP {
+            let pid = Pid::from_raw(self.child.id().cast_signed());
+            let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+            waitid(Id::Pid(pid), flags).expect("it is a child");
+        }
     }
 
     /// Waits until the process exits, and reads its remaining output.

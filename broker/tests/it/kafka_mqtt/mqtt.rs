@@ -330,7 +330,8 @@ fn a_shared_backlog_does_not_starve_other_subscriptions() {
 
 #[test]
 fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
-    let mut cluster = Cluster::planned(3, &["--listen-mqtt=127.0.0.1:0"]);
+    let mut cluster =
+        Cluster::planned(3, &["--listen-mqtt=127.0.0.1:0", "--election-timeout=250ms"]);
     (1..=3).for_each(|id| cluster.spawn(id));
     let addresses = [1, 2, 3].map(|id| {
         let line = cluster.process(id).wait_for_log("MQTT clients connect to ");

@@ -45,6 +45,7 @@ pub fn partition_of(key: &str) -> u32 {
 /// Stores a record with the key `k`.
 #[track_caller]
 pub fn produce(client: &mut LineClient, topic: &str, payload: &Value) {
+    let payload = payload.to_string().replace('\\', r"\\");
     client.acked(&format!("PRODUCE|{topic}|k|{payload}"));
 }
 

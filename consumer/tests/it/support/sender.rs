@@ -32,7 +32,8 @@ pub fn fast_policy() -> RetryPolicy {
 
 /// Returns the policy for tests that let a request time out. The next request must succeed, even on a busy host.
 pub fn timeout_policy() -> RetryPolicy {
-    RetryPolicy { request_timeout: Duration::from_secs(2), ..fast_policy() }
+    let timeout = Duration::from_secs(2);
+    RetryPolicy { connect_timeout: timeout, request_timeout: timeout, ..fast_policy() }
 }
 
 pub fn build_notifiers(args: &ChannelArgs, policy: &RetryPolicy) -> Vec<Notifier> {

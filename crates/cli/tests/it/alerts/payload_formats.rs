@@ -268,7 +268,7 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
     ] {
         let found = warnings(pattern, records);
         assert_eq!(found.as_array().map(Vec::len), Some(1), "{found}");
-        assert_eq!(found[0]["error"], is_error, "{found}");
+        assert_eq!(found[0]["is_error"], is_error, "{found}");
         assert!(found[0]["text"].as_str().is_some_and(|it| it.contains(text)), "{found}");
     }
 }
