@@ -414,7 +414,11 @@ impl SimHost {
         // These bugs show only if every replica loses the same write, which happens in one of several hundred runs.
         if matches!(
             self.sim.bug,
-            Some(InjectedBug::AckBeforeSync | InjectedBug::DeliveryBeforeSync)
+            Some(
+                InjectedBug::AckBeforeSync
+                    | InjectedBug::DeliveryBeforeSync
+                    | InjectedBug::LostVote
+            )
         ) {
             self.disk.discard_unsynced_writes();
             kind = CrashKind::PowerLoss;

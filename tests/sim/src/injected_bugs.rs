@@ -197,10 +197,20 @@ impl InjectedBug {
         matches!(self, Self::ForgottenAborts | Self::CommitAsAbort | Self::DroppedMarker)
     }
 
-    /// Returns the guarantees of AKLight that the bug violates. The simulation has found the bug if it reports a
-    /// violation of one of them.
+    /// Whether this reported violation shows the bug.
     #[must_use]
-    pub const fn violates(self) -> &'static [Rule] {
+    pub fn is_found_by(self, violation: &str) -> bool {
+        // With debug assertions, openraft stops the second leader of a term before the oracle can see it.
+        let is_second_leader =
+            violation.contains("must be greater than the leader id of last_log_id");
+        self.violates().iter().any(|rule| {
+            violation.starts_with(rule.as_str())
+                || (*rule == Rule::OneLeaderPerTerm && is_second_leader)
+        })
+    }
+
+    /// Returns the guarantees of AKLight that the bug violates.
+    const fn violates(self) -> &'static [Rule] {
         match self {
             Self::AckBeforeSync => &[Rule::Durability, Rule::Immutability],
             Self::LostVote => &[Rule::OneLeaderPerTerm],

@@ -3,6 +3,7 @@
 
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
@@ -152,6 +153,7 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
             .with_ansi(false)
             .init();
     }
+    let panics = record_panics();
     watchdog::start();
     entropy::seed(seed);
     frozen_clock::freeze();
@@ -163,9 +165,22 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
         .stack_size(STACK_BYTES)
         .spawn(move || simulation::run(spec, verbose))?;
     let Ok(report) = thread.join() else { return Ok(ExitCode::from(2)) };
-    let report = report?;
+    let mut report = report?;
+    report.violations.extend(panics.try_iter());
     runner::print(&report);
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Returns a violation for each later panic. tokio catches the panic of a task, so the run may otherwise end normally.
+fn record_panics() -> mpsc::Receiver<String> {
+    let (sender, receiver) = mpsc::channel();
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        default_hook(panic);
+        // The receiver is gone only after the report.
+        let _ = sender.send(format!("no task panics: {panic}").replace('\n', " "));
+    }));
+    receiver
 }
 
 fn run_many(args: &Args) -> anyhow::Result<ExitCode> {

@@ -149,9 +149,7 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
     }
     let has_failed = match spec.bug {
         None => !violations.is_empty() || done.is_none(),
-        Some(bug) => violations.iter().any(|violation| {
-            bug.violates().iter().any(|rule| violation.starts_with(rule.as_str()))
-        }),
+        Some(bug) => violations.iter().any(|violation| bug.is_found_by(violation)),
     };
     let mut summary = summary.lock();
     summary.seeds += 1;
