@@ -32,6 +32,8 @@ pub enum Scenario {
     LongElectionTimeout,
     /// Each broker dies in turn, catches up, and gets its groups back
     RollingFailure,
+    /// All hosts lose power at once, and with it everything that their slow disks have not synced
+    PowerLoss,
     /// More partitions lose their leader than may campaign at once
     ManyElections,
     /// The only broker is removed as soon as a second one can replace it
@@ -74,6 +76,7 @@ impl Scenario {
             Self::NewCluster => new_cluster(simulation),
             Self::LongElectionTimeout => long_election_timeout(simulation),
             Self::RollingFailure => rolling_failure(simulation),
+            Self::PowerLoss => power_loss(simulation),
             Self::ManyElections => many_elections(simulation),
             Self::MoveToNewBroker => move_to_new_broker(simulation),
             Self::ShrinkToOne => shrink_to_one(simulation),
@@ -114,6 +117,25 @@ fn rolling_failure(simulation: &mut Simulation) -> Result<()> {
         simulation.host(id)?.start()?;
         simulation
             .wait_for_view(id, "the preferred brokers lead", |view| leaders(view) == preferred)?;
+    }
+    Ok(())
+}
+
+fn power_loss(simulation: &mut Simulation) -> Result<()> {
+    // Most records then wait for a sync for longer than a response takes to reach its client.
+    const SYNC_US_MAX: u64 = 100_000;
+
+    for host in &simulation.hosts {
+        host.latency.set_sync_us_max(Some(SYNC_US_MAX));
+    }
+
+    for _ in 0..8 {
+        simulation.wait_for_acks()?;
+        for host in &mut simulation.hosts {
+            host.disk.discard_unsynced_writes();
+            host.crash(CrashKind::PowerLoss);
+        }
+        simulation.hosts.iter_mut().try_for_each(SimHost::start)?;
     }
     Ok(())
 }
