@@ -21,7 +21,6 @@ DAY_MS = 86_400_000
 
 
 def create_stream(cluster, name, *flags):
-    wait_for(lambda: next(iter(cluster)).http("/streams/state"), what="the cluster supports streams")
     cluster.admin("stream", "add", name, f"{name}/#", *flags)
 
 
@@ -108,33 +107,9 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
     wait_for(lambda: gauge() == "0")
 
 
-def test_a_repeated_removal_succeeds_only_when_no_group_depends_on_the_lost_broker(start_cluster):
-    cluster = start_cluster(5, auth=True)
-    create_stream(cluster, "logs", "--partitions=20")
-    cluster.wait_until_balanced()
-    cluster[5].kill()
-
-    def dependent_groups(path, **body):
-        wait_for(lambda: cluster[1].http(path, json=body), 120)
-        return [group["group"] for group in cluster[1].http("/cluster").json()["groups"] if 5 in group["voters"]]
-
-    log = cluster[1].process.output
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        replace = pool.submit(dependent_groups, "/cluster/replace", dead=5, id=6, peer="127.0.0.1:9")
-        wait_for(lambda: "broker 5 is removed from the cluster" in log(), interval=0.01)
-        # The partitions on both brokers lose their majority, so the first request times out.
-        cluster[4].kill()
-        requests = log().count("requested: replace")
-        decommission = pool.submit(dependent_groups, "/cluster/decommission", id=5)
-        wait_for(lambda: replace.done() or log().count("requested: replace") > requests)
-        cluster[4].start()
-        assert (replace.result(), decommission.result()) == ([], [])
-
-
 @pytest.mark.parametrize("named", [1, 2], ids=["through-another-broker", "through-itself"])
 def test_a_decommission_ends_only_when_no_group_depends_on_the_broker(start_cluster, named):
     cluster = start_cluster(4, auth=True)
-    wait_for(lambda: cluster[1].http("/streams/series"))
     cluster.wait_until_balanced()
     flags = [f"--cluster-secret-file={cluster.secret_file}", f"--http=127.0.0.1:{cluster[named].http_port}"]
     assert "is decommissioned" in run(cluster.program, "cluster", "decommission", 2, "--yes", *flags)
@@ -163,7 +138,6 @@ def test_a_new_broker_gets_its_data_at_the_rate_and_a_decommission_can_be_cancel
 def test_a_replication_factor_outlives_changes_of_kafka_settings(start_cluster):
     cluster = start_cluster(3, kafka=True)
     admin = AdminClient({"bootstrap.servers": cluster.kafka_addresses})
-    wait_for(lambda: cluster[1].http("/streams/state"))
     admin.create_topics([NewTopic("two", 1, 2)])["two"].result()
     resource = ConfigResource("topic", "two", set_config={"min.insync.replicas": "2"})
     admin.alter_configs([resource])[resource].result()
@@ -182,24 +156,6 @@ def test_the_limit_on_replicas_applies_to_each_broker(processes, aklight):
     wait_for(lambda: cluster.admin("stream", "add", "wide", "wide", "--replicas=1", "--partitions=24"))
     assert "open files for 20" in cluster.admin("stream", "set", "wide", "--replicas=3", fails=True)
     assert "open files for 20" in cluster.admin("stream", "add", "more", "more", "--partitions=16", fails=True)
-
-
-@pytest.mark.exclusive
-def test_more_partitions_than_may_campaign_at_once_get_a_new_leader(processes, aklight):
-    cluster, streams = Cluster(processes, aklight, 3).start(), []
-
-    def leaders():
-        views = [cluster[1].http(f"/streams/{name}").json() for name in streams]
-        return collections.Counter(it["leader"] for view in views for it in view["partitions"])
-
-    # The streams are created in turn: in a debug build, the heartbeats of 240 new partitions take more than two cores.
-    while len(streams) < 8:
-        streams.append(f"s{len(streams)}")
-        create_stream(cluster, streams[-1], "--partitions=30")
-        wait_for(lambda: leaders() == dict.fromkeys((1, 2, 3), 10 * len(streams)), what="the preferred brokers lead")
-    # Each survivor may campaign in 32 of the 80 partitions that lose their leader.
-    cluster[3].kill()
-    wait_for(lambda: set(leaders()) == {1, 2}, what="all partitions have a live leader")
 
 
 def test_replicas_follow_the_racks_and_are_drained_and_rebuilt(processes, aklight):

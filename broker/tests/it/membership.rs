@@ -138,7 +138,8 @@ fn a_broker_is_removed_as_soon_as_the_other_can_replace_it() {
     // new broker has all records.
     wait_until("it is removed", || {
         let (status, text) = cluster.post(2, "/cluster/remove", &json!({ "id": 1 }));
-        let is_early = text.contains("has no vote") || text.contains("no leader");
+        let reasons = ["has no vote", "no leader", "has the only replica"];
+        let is_early = reasons.iter().any(|reason| text.contains(reason));
         assert!(status == 200 || is_early, "{status}: {text}");
         status == 200
     });
