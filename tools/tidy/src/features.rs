@@ -31,9 +31,10 @@ const fn optional(
 const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("aklight-app", "encryption", &["encryption::"]),
     optional("aklight-client", "admin", &["AdminClient"]),
-    optional("aklight-common", "openapi", &["#[derive(ToSchema"]),
+    // `openapi` implements traits of utoipa, which only tests use.
+    optional("aklight-common", "openapi", &[]),
     optional("aklight-common", "tls", &["CertificateVerifier"]),
-    optional("aklight-protocol", "openapi", &["#[derive(ToSchema"]),
+    optional("aklight-protocol", "openapi", &[]),
     optional(
         "futures-util",
         "async-await async-await-macro futures-macro",
@@ -50,7 +51,7 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("hyper", "full", &[]),
     optional("hyper-util", "server", &["hyper_util::server"]),
     optional("nix", "mount", &["nix::mount"]),
-    optional("nix", "net", &["nix::ifaddrs", "nix::net", "SockaddrIn", "sockopt::Tcp"]),
+    optional("nix", "net", &["nix::ifaddrs", " nix::net", "SockaddrIn", "sockopt::Tcp"]),
     optional("reqwest", "socks", &["Proxy::"]),
     optional("reqwest", "stream", &["bytes_stream", "wrap_stream"]),
     optional("serde", "alloc", &[]),
