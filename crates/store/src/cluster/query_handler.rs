@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use crate::StoreError;
-use crate::partition::query::{PAGE_BYTES, PartitionQuery, QueryError, QueryResponse};
+use crate::partition::query::{ErasedQuery, PAGE_BYTES, PartitionQuery, QueryError};
 use crate::partition::remote_cache::SequencesQuery;
 use crate::partition::retained::{RETAIN_HEADER, retained_bytes};
 use crate::partition::transactions::TransactionMarker;
@@ -35,10 +35,17 @@ pub(super) async fn serve_query(
     let request = verify_checksum(request).map_err(PeerError::refused)?;
     let ((name, ends), query): ((&str, Vec<(u32, u64)>), _) =
         postcard::take_from_bytes(&request).map_err(PeerError::refused)?;
+    let query = decode_query(name, query)?;
+
+    Box::pin(run(partitions, &ends, &*query)).await
+}
+
+fn decode_query(name: &str, bytes: &[u8]) -> Result<Box<dyn ErasedQuery>, PeerError> {
     macro_rules! dispatch {
         ($($query:ty),*) => {
             $(if name == <$query as PartitionQuery>::NAME {
-                return Box::pin(run::<$query>(partitions, &ends, query)).await;
+                let query: $query = postcard::from_bytes(bytes).map_err(PeerError::refused)?;
+                return Ok(Box::new(query));
             })*
         };
     }
@@ -71,12 +78,11 @@ pub(super) async fn serve_query(
 }
 
 /// Runs a query on the partitions in `ends`, each of which must have reached its offset or else catch up.
-async fn run<Q: PartitionQuery>(
+async fn run(
     partitions: &Partitions,
     ends: &[(u32, u64)],
-    query: &[u8],
+    query: &dyn ErasedQuery,
 ) -> Result<Bytes, PeerError> {
-    let query: Q = postcard::from_bytes(query).map_err(PeerError::refused)?;
     let mut replicas = Vec::new();
     for (id, end) in ends {
         // A new replica leads before the table of streams shows it as complete.
@@ -97,17 +103,16 @@ async fn run<Q: PartitionQuery>(
             if *is_lagging {
                 confirmed.next().transpose()?;
             }
-            let output = query.run(replica).await?;
+            let output = query.run_erased(replica).await?;
             Ok::<_, StoreError>((replica.state(), output))
         };
-        let response: QueryResponse<Q::Output> = result.await.map_err(QueryError::from);
-        let mut encoded = postcard::to_allocvec(&response).map_err(PeerError::refused)?;
+        let response = result.await.map_err(QueryError::from);
+        let mut encoded = query.encode_response(response).map_err(PeerError::refused)?;
         if out.len() + encoded.len() > MESSAGE_BYTES_MAX {
             let error = QueryError::Refused(
                 "the result of a partition is too large: select fewer topics".to_owned(),
             );
-            encoded = postcard::to_allocvec(&QueryResponse::<()>::Err(error))
-                .map_err(PeerError::refused)?;
+            encoded = query.encode_response(Err(error)).map_err(PeerError::refused)?;
         }
         out.extend_from_slice(&encoded);
         if out.len() >= PAGE_BYTES {

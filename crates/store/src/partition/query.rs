@@ -12,13 +12,14 @@
 //!
 //! Invariant: the result of a partition is complete, or it is an error.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{BrokerId, Offset};
+use aklight_common::{BrokerId, Offset, boxed};
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -59,6 +60,63 @@ pub trait PartitionQuery: Serialize + DeserializeOwned + Send + Sync + 'static {
         &self,
         replica: &Arc<Partition>,
     ) -> impl Future<Output = Result<Self::Output, StoreError>> + Send;
+}
+
+/// The output of an [`ErasedQuery`]: the `Output` of its [`PartitionQuery`].
+type ErasedOutput = Box<dyn Any + Send>;
+
+/// A [`PartitionQuery`] as a trait object, so that the code that sends, repeats and serves queries is compiled once.
+pub(crate) trait ErasedQuery: Send + Sync {
+    fn rpc_timeout(&self) -> Duration;
+
+    fn run_erased<'a>(
+        &'a self,
+        replica: &'a Arc<Partition>,
+    ) -> BoxFuture<'a, Result<ErasedOutput, StoreError>>;
+
+    fn encode_request(&self, proxies: &[&PartitionProxy]) -> postcard::Result<Vec<u8>>;
+
+    fn encode_response(&self, response: QueryResponse<ErasedOutput>) -> postcard::Result<Vec<u8>>;
+
+    /// Decodes the response for one partition, and removes it from the start of `bytes`.
+    fn decode_response(&self, bytes: &mut &[u8]) -> postcard::Result<QueryResponse<ErasedOutput>>;
+}
+
+impl<Q: PartitionQuery> ErasedQuery for Q {
+    fn rpc_timeout(&self) -> Duration {
+        self.timeout()
+    }
+
+    fn run_erased<'a>(
+        &'a self,
+        replica: &'a Arc<Partition>,
+    ) -> BoxFuture<'a, Result<ErasedOutput, StoreError>> {
+        Box::pin(async { Ok(Box::new(self.run(replica).await?) as ErasedOutput) })
+    }
+
+    fn encode_request(&self, proxies: &[&PartitionProxy]) -> postcard::Result<Vec<u8>> {
+        postcard::to_allocvec(&(Q::NAME, minimum_ends(proxies, Q::IS_LINEARIZABLE), self))
+    }
+
+    fn encode_response(&self, response: QueryResponse<ErasedOutput>) -> postcard::Result<Vec<u8>> {
+        postcard::to_allocvec(&response.map(|(state, output)| (state, downcast::<Q>(output))))
+    }
+
+    fn decode_response(&self, bytes: &mut &[u8]) -> postcard::Result<QueryResponse<ErasedOutput>> {
+        let (response, rest) = postcard::take_from_bytes::<QueryResponse<Q::Output>>(bytes)?;
+        *bytes = rest;
+        Ok(response.map(|(state, output)| (state, Box::new(output) as ErasedOutput)))
+    }
+}
+
+fn downcast<Q: PartitionQuery>(output: ErasedOutput) -> Q::Output {
+    *output.downcast().expect("a query produces only its own type of output")
+}
+
+/// Returns each partition's id, with the offset that a replica must have reached.
+fn minimum_ends(proxies: &[&PartitionProxy], is_linearizable: bool) -> Vec<(u32, u64)> {
+    let end_min = |proxy: &PartitionProxy| if is_linearizable { u64::MAX } else { proxy.end().0 };
+    proxies.iter().map(|proxy| (proxy.id.0, end_min(proxy))).collect()
 }
 
 /// The form in which a replica sends a [`StoreError`].
@@ -124,12 +182,7 @@ impl PartitionProxy {
         self: &Arc<Self>,
         query: &Q,
     ) -> Result<Q::Output, StoreError> {
-        match self.local() {
-            Some(local) => query.run(&local).await,
-            None => Box::pin(query_remote(std::slice::from_ref(self), query, RETRY_TIMEOUT))
-                .await
-                .swap_remove(0),
-        }
+        query_erased(self, query).await.map(downcast::<Q>)
     }
 
     /// Runs a query that only the leader can serve, and repeats it until `deadline`.
@@ -145,16 +198,15 @@ impl PartitionProxy {
         loop {
             let Some(local) = self.local() else {
                 let wait = deadline.saturating_duration_since(Instant::now());
-                return Box::pin(query_remote(std::slice::from_ref(self), query, wait))
-                    .await
-                    .swap_remove(0);
+                return query_remote(std::slice::from_ref(self), query, wait).await.swap_remove(0);
             };
             let result = match local.group().role().leader(me).filter(|leader| *leader != me) {
                 None => query.run(&local).await,
                 Some(leader) => match call(leader, vec![self], query).await {
-                    Ok(mut responses) => {
-                        responses.swap_remove(0).map(|(_, output)| output).map_err(Into::into)
-                    }
+                    Ok(mut responses) => responses
+                        .swap_remove(0)
+                        .map(|(_, output)| downcast::<Q>(output))
+                        .map_err(Into::into),
                     Err(error) => Err(StoreError::Unavailable(format!("broker {leader} {error}"))),
                 },
             };
@@ -171,6 +223,19 @@ impl PartitionProxy {
     }
 }
 
+#[boxed]
+async fn query_erased(
+    proxy: &Arc<PartitionProxy>,
+    query: &dyn ErasedQuery,
+) -> Result<ErasedOutput, StoreError> {
+    match proxy.local() {
+        Some(local) => query.run_erased(&local).await,
+        None => query_remote_erased(std::slice::from_ref(proxy), query, RETRY_TIMEOUT)
+            .await
+            .swap_remove(0),
+    }
+}
+
 /// Runs a query on each partition, with one request to each broker. The partitions of streams that are deleted in the
 /// meantime are left out.
 ///
@@ -180,15 +245,25 @@ pub async fn query_all<Q: PartitionQuery>(
     proxies: Vec<Arc<PartitionProxy>>,
     query: &Q,
 ) -> Result<Vec<(Arc<PartitionProxy>, Q::Output)>, StoreError> {
-    let (mut results, mut remote) = (Vec::new(), Vec::new());
+    let outputs = query_all_erased(proxies, query).await?;
+    Ok(outputs.into_iter().map(|(proxy, output)| (proxy, downcast::<Q>(output))).collect())
+}
+
+#[boxed]
+async fn query_all_erased(
+    proxies: Vec<Arc<PartitionProxy>>,
+    query: &dyn ErasedQuery,
+) -> Result<Vec<(Arc<PartitionProxy>, ErasedOutput)>, StoreError> {
+    let mut results = Vec::new();
+    let mut remote = Vec::new();
     for proxy in proxies {
         match proxy.local() {
-            Some(local) => results.push((proxy, query.run(&local).await)),
+            Some(local) => results.push((proxy, query.run_erased(&local).await)),
             None => remote.push(proxy),
         }
     }
     if !remote.is_empty() {
-        let outputs = Box::pin(query_remote(&remote, query, RETRY_TIMEOUT)).await;
+        let outputs = query_remote_erased(&remote, query, RETRY_TIMEOUT).await;
         results.extend(remote.into_iter().zip(outputs));
         results.sort_by_key(|(proxy, _)| proxy.id);
     }
@@ -202,8 +277,18 @@ pub async fn query_remote<Q: PartitionQuery>(
     query: &Q,
     wait: Duration,
 ) -> Vec<Result<Q::Output, StoreError>> {
+    let results = query_remote_erased(proxies, query, wait).await;
+    results.into_iter().map(|result| result.map(downcast::<Q>)).collect()
+}
+
+#[boxed]
+async fn query_remote_erased(
+    proxies: &[Arc<PartitionProxy>],
+    query: &dyn ErasedQuery,
+    wait: Duration,
+) -> Vec<Result<ErasedOutput, StoreError>> {
     let deadline = Instant::now() + wait;
-    let mut results: Vec<Result<Q::Output, QueryError>> = proxies
+    let mut results: Vec<Result<ErasedOutput, QueryError>> = proxies
         .iter()
         .map(|_| Err(QueryError::Unavailable("no other broker has a replica".to_owned())))
         .collect();
@@ -270,39 +355,35 @@ pub async fn query_remote<Q: PartitionQuery>(
         .collect()
 }
 
-async fn run_local<Q: PartitionQuery>(
+async fn run_local(
     local: &Arc<Partition>,
-    query: &Q,
+    query: &dyn ErasedQuery,
     deadline: Instant,
-) -> Result<Q::Output, QueryError> {
+) -> Result<ErasedOutput, QueryError> {
     let barrier = local.group().barrier(deadline.saturating_duration_since(Instant::now())).await;
     barrier.map_err(|error| QueryError::Unavailable(error.to_string()))?;
-    Ok(query.run(local).await?)
+    Ok(query.run_erased(local).await?)
 }
 
 /// Sends one request. Returns the responses for at least the first partition.
-async fn call<Q: PartitionQuery>(
+async fn call(
     broker: BrokerId,
     proxies: Vec<&PartitionProxy>,
-    query: &Q,
-) -> Result<Vec<QueryResponse<Q::Output>>, PeerError> {
-    let end_min =
-        |proxy: &PartitionProxy| if Q::IS_LINEARIZABLE { u64::MAX } else { proxy.end().0 };
-    let partitions: Vec<_> = proxies.iter().map(|proxy| (proxy.id.0, end_min(proxy))).collect();
+    query: &dyn ErasedQuery,
+) -> Result<Vec<QueryResponse<ErasedOutput>>, PeerError> {
     let mut request = with_checksum(256);
-    request.extend_from_slice(
-        &postcard::to_allocvec(&(Q::NAME, partitions, query)).map_err(PeerError::refused)?,
-    );
+    request.extend_from_slice(&query.encode_request(&proxies).map_err(PeerError::refused)?);
+
     let peers = &proxies[0].context.peers;
     let response = peers
-        .call(broker, GroupId::Metadata, RpcKind::Query, seal(request), query.timeout())
+        .call(broker, GroupId::Metadata, RpcKind::Query, seal(request), query.rpc_timeout())
         .await?;
     let response = verify_checksum(response).map_err(PeerError::refused)?;
-    let (mut rest, mut responses) = (&response[..], Vec::new());
+
+    let mut rest = &response[..];
+    let mut responses = Vec::new();
     while responses.is_empty() || !rest.is_empty() {
-        let (next, after) = postcard::take_from_bytes(rest).map_err(PeerError::refused)?;
-        responses.push(next);
-        rest = after;
+        responses.push(query.decode_response(&mut rest).map_err(PeerError::refused)?);
     }
     Ok(responses)
 }
