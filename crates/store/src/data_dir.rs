@@ -62,6 +62,13 @@ pub fn is_expected_entry(name: &str) -> bool {
     has_known_prefix || matches!(name, "lock" | "lost+found" | DISK_ERROR_FILE)
 }
 
+/// Returns whether an entry called `name` shows that its directory holds a broker's data. Each log does, because the
+/// other files may be lost.
+#[must_use]
+pub fn is_data_entry(name: &str) -> bool {
+    name == IDENTITY_FILE || name == METADATA_DIR || partition_of_dir(name).is_some()
+}
+
 /// Returns whether the data directory `dir` belongs to a cluster of more than one broker. Returns false if the
 /// directory cannot be read.
 #[must_use]

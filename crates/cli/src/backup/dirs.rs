@@ -1,4 +1,4 @@
-//! Finds the directories that a backup copies. A directory that contains `broker.json` holds the data of a broker.
+//! Finds the directories that a backup copies. A directory with `broker.json` or a log holds the data of a broker.
 //!
 //! ```text
 //! DIR/broker.json                 if DIR is the --data-dir of a broker
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aklight_log::{Disk, RealDisk};
-use aklight_store::data_dir::{BrokerIdentity, IDENTITY_FILE, check_format};
+use aklight_store::data_dir::{BrokerIdentity, IDENTITY_FILE, check_format, is_data_entry};
 use anyhow::Context;
 
 /// The name of the directory in which consumers store their state.
@@ -43,14 +43,15 @@ fn find_brokers(
     found: &mut Vec<PathBuf>,
 ) -> io::Result<()> {
     let current = dir.join(relative);
-    if current.join(IDENTITY_FILE).exists() {
+    let names = entry_names(&current)?;
+    if names.iter().any(|name| is_data_entry(name)) {
         found.push(relative.to_owned());
         return Ok(());
     }
     if depth == 0 {
         return Ok(());
     }
-    for name in entry_names(&current)? {
+    for name in names {
         let is_candidate = name == "data" || name.starts_with("broker");
         if is_candidate && current.join(&name).is_dir() {
             find_brokers(dir, &relative.join(name), depth - 1, found)?;

@@ -141,6 +141,21 @@ fn a_refused_restore_changes_nothing() {
 }
 
 #[test]
+fn logs_count_as_data_even_if_other_files_are_lost() {
+    let dir = temp_dir();
+    let flag = dir_flag(dir.path());
+    let backup = dir.path().join("backup.tar.gz").display().to_string();
+    ServeBroker::start(dir.path()).stop();
+    stdout_of(&["backup", &backup, &flag]);
+
+    fs::remove_file(dir.path().join("data/broker.json")).expect("removed");
+    assert!(stderr_of(&["restore", &backup, &flag]).contains("already holds data"));
+
+    fs::remove_dir_all(dir.path().join("data/metadata.log")).expect("removed");
+    assert!(stderr_of(&["restore", &backup, &flag]).contains("already holds data"));
+}
+
+#[test]
 fn a_corrupt_record_is_reported_and_all_others_are_restored() {
     let root = temp_dir();
     let (dir, file) = (root.path().join("one"), root.path().join("backup.tar.gz"));

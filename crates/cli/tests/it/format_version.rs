@@ -107,7 +107,7 @@ fn an_older_directory_is_recognized_without_its_identity_file() {
     assert_refused(dir.path(), broker_command(), OLDER_ADVICE);
 
     fs::remove_file(&identity).expect("removed");
-    assert_refused(dir.path(), broker_command(), OLDER_ADVICE);
+    assert_refused_by_all_commands(dir.path(), OLDER_ADVICE);
 }
 
 #[test]
