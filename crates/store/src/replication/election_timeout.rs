@@ -9,6 +9,10 @@ use std::time::Duration;
 /// timeouts keep their leaders while the setting is changed one broker at a time.
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(300);
 
+/// The longest wait of a read for a leader. The response from the local replica must reach AKLight's own HTTP client
+/// within its five seconds.
+const READ_TIMEOUT_MAX: Duration = Duration::from_millis(4500);
+
 /// The shortest time for which a follower waits, after its leader's lease has expired, before it campaigns.
 ///
 /// A leader that dies is replaced after 2.8 to 3.6 times this timeout.
@@ -65,9 +69,9 @@ impl ElectionTimeout {
     }
 
     /// How long a read waits for the leader to confirm that the local replica is up to date. This is enough for two
-    /// elections.
+    /// elections with the default timeout, and for one with the longest.
     pub(crate) fn read_timeout(self) -> Duration {
-        self.0 * 8
+        (self.0 * 8).min(READ_TIMEOUT_MAX)
     }
 
     /// How long a replica keeps its permit to campaign. That allows for several attempts.
