@@ -316,6 +316,9 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     wait_until("the alert is listed", || stdout_of(&list).contains("broker-down"));
     signal(port + 1, Signal::SIGSTOP);
     up.wait_for(&["THRESHOLD", "majority-lost", "dead: broker 2, broker 3"]);
+    let doctor = run(&["doctor", &format!("--brokers=127.0.0.1:{port}")]);
+    let findings = String::from_utf8_lossy(&doctor.stdout);
+    assert!(findings.contains("no majority of the brokers is alive"), "{findings}");
     [port + 1, port + 2].into_iter().for_each(|port| signal(port, Signal::SIGCONT));
     up.wait_for(&["RESOLVED", "majority-lost"]);
     let fired = |rule: &str| {

@@ -55,7 +55,8 @@ pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
     findings
 }
 
-fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
+/// Returns the findings that need no records.
+pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     let brokers = &cluster.brokers;
     let mut findings = Vec::new();
     for broker in brokers.iter().filter(|broker| broker.state != BrokerState::Alive) {

@@ -14,7 +14,7 @@ use axum::extract::{Query, State};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use self::findings::{Diagnostics, examine, is_consumer_starting};
+use self::findings::{Diagnostics, check_brokers, examine, is_consumer_starting};
 use crate::api::latest::latest_json;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
@@ -44,11 +44,25 @@ pub(crate) async fn handler(
     Query(query): Query<DiagnosticsQuery>,
 ) -> Result<Json<DiagnosticsView>, Problem> {
     let now = store.now_us() / 1000;
+    let cluster = store.cluster();
+    let version = query.client_version.unwrap_or_else(|| cluster.version.clone());
+    let failures = state.store()?.readiness_failures(AlertingCheck::Skip).await;
+    let mut findings =
+        check_writes(cluster.reported_by, &failures, state.authenticator.allows_anonymous());
+
+    // Each further read would wait for a leader, and the client would give up before the response.
+    if !cluster.has_majority() {
+        findings.extend(check_brokers(&cluster, &version));
+        let text = "hosts and alerts are not checked until most brokers respond";
+        findings.push(Finding::note("hosts", text.to_owned()));
+        return Ok(Json(DiagnosticsView { is_consumer_starting: false, findings }));
+    }
+
     let last = async |patterns: &[&str]| {
         latest_json(&store, patterns).await.map(|records| json!({ "now": now, "records": records }))
     };
     let diagnostics = Diagnostics {
-        cluster: store.cluster(),
+        cluster,
         is_insecure: state.config.is_insecure,
         requested_ms: query.client_ms,
         usage: last(&["metrics/docker/+/cost"]).await?,
@@ -57,16 +71,7 @@ pub(crate) async fn handler(
         consumers: last(&["consumers/+"]).await?,
         deliveries: last(&["deliveries/+/+"]).await?,
     };
-    let failures = state.store()?.readiness_failures(AlertingCheck::Skip).await;
-    let mut findings = check_writes(
-        diagnostics.cluster.reported_by,
-        &failures,
-        state.authenticator.allows_anonymous(),
-    );
-    findings.extend(examine(
-        &diagnostics,
-        query.client_version.as_deref().unwrap_or(&diagnostics.cluster.version),
-    ));
+    findings.extend(examine(&diagnostics, &version));
     // A request that fails gives no finding, because the account may lack the permission for it.
     let mut metrics = series_metrics(&store).await.unwrap_or_default();
     // The last samples of a broker outlive it by some minutes.

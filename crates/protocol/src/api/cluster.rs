@@ -23,6 +23,14 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
+    /// Whether more than half of the metadata's voters are alive.
+    #[must_use]
+    pub fn has_majority(&self) -> bool {
+        let voters = self.brokers.iter().filter(|broker| broker.voter);
+        let alive = voters.clone().filter(|broker| broker.state == BrokerState::Alive);
+        2 * alive.count() > voters.count()
+    }
+
     /// Returns the partitions that lack a replica.
     pub fn under_replicated(&self) -> impl Iterator<Item = &RaftGroupView> {
         self.groups.iter().filter(|group| group.under_replicated && group.group != "metadata")
