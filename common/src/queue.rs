@@ -340,7 +340,6 @@ pub struct QueueCounts {
     /// Messages that have left the queue: acknowledged, moved, expired or purged.
     pub done: u64,
     /// Those of `done` that became dead letters.
-    #[serde(default)]
     pub dead_lettered: u64,
 }
 

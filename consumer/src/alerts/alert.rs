@@ -66,7 +66,6 @@ pub struct Alert {
     /// Whether the sample was late: it could not be sent when it was measured.
     pub late: bool,
     /// What `value` holds, for example the measured value, the increase of a counter, or a mean.
-    #[serde(default)]
     pub value_kind: ValueKind,
     /// The reason for the change, if the measured value does not explain it. Example: the container was removed.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -109,7 +109,6 @@ pub struct PendingNotification {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_alerts: Vec<Alert>,
     /// The earliest time at which the notification is sent, in Unix milliseconds. Until then more alerts may be added.
-    #[serde(default)]
     pub due_ms: u64,
     /// Whether the notification is certainly unsent, so that its content may still change. It is true until the
     /// notification is passed to a delivery service.
@@ -221,7 +220,6 @@ pub(crate) struct FallbackDelivery {
     /// The channel that notified users of the alert.
     pub channel: Channel,
     /// Whether the channel has also reported that the alert is resolved.
-    #[serde(default)]
     pub ended: bool,
 }
 

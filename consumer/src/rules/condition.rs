@@ -209,7 +209,6 @@ pub struct CounterIncrease {
     last: Option<f64>,
     steps: Vec<(u64, f64)>,
     /// The time of the first value.
-    #[serde(default)]
     started_ms: u64,
 }
 

@@ -35,7 +35,6 @@ pub struct Account {
     /// The roles and permissions granted to the account.
     pub grants: Vec<PermissionGrant>,
     /// The account's limits on requests, bytes and connections.
-    #[serde(default)]
     pub limits: AccountLimits,
     /// The account that created this account. `None` if the creator was a full administrator.
     #[serde(default, skip_serializing_if = "Option::is_none")]

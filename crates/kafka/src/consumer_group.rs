@@ -53,7 +53,6 @@ pub(super) struct GroupMember {
     pub(super) instance: Option<String>,
     pub(super) client_id: String,
     pub(super) host: String,
-    #[serde(default)]
     pub(super) account: String,
     pub(super) session_ms: u64,
     pub(super) rebalance_ms: u64,

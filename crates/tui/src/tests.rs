@@ -371,7 +371,7 @@ fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> Value {
     json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
             "oldest_ms": (unfinished > 0).then_some(NOW_MS - 245_000),
             "counts": { "sent": unfinished + done, "ready": waiting, "delayed": delayed, "in_flight": in_flight,
-                        "moving": 0, "done": done } })
+                        "moving": 0, "done": done, "dead_lettered": 0 } })
 }
 
 fn show_queues(app: &mut App, queues: &[Value], reports: &[Value]) {
