@@ -16,7 +16,7 @@ RUN cd /src \
  && find . -type f ! -name Cargo.toml ! -name Cargo.lock ! -path './.cargo/*' ! -name '*.rs' -delete \
  && find . -path '*/src/*.rs' ! -name lib.rs ! -name main.rs ! -path '*/src/bin/*' -delete \
  && find . -type d -empty -delete \
- && for file in $(find . -name '*.rs'); do echo 'fn main() {}' >"$file"; done
+ && for file in $(find . -name '*.rs'); do echo '#![allow(warnings)] fn main() {}' >"$file"; done
 
 # ---- the programs -------------------------------------------------------------------------
 # The tag must match rust-toolchain.toml. That file is not copied into the image, because rustup would then download
