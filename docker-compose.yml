@@ -54,6 +54,8 @@ x-broker-environment: &broker-environment
   # use port 9092. Port 19092 is published, and names the published ports (AKLIGHT_KAFKA_ADVERTISE below).
   AKLIGHT_LISTEN_KAFKA: "0.0.0.0:9092,0.0.0.0:19092"
   AKLIGHT_LISTEN_MQTT: "0.0.0.0:1883"
+  # Raise it if leaders change on a busy host although no broker has failed.
+  AKLIGHT_ELECTION_TIMEOUT: "${AKLIGHT_ELECTION_TIMEOUT:-250ms}"
   AKLIGHT_CLI_COMMAND: docker compose exec broker1 aklight
   # `AKLIGHT_ALLOW_FAULTS=true docker-compose up` allows commands such as `aklight debug fault broker2 isolate`.
   AKLIGHT_ALLOW_FAULTS: "${AKLIGHT_ALLOW_FAULTS:-false}"
