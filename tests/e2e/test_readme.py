@@ -20,7 +20,7 @@ from support.compose import FIRING, HOST_TOPICS, RESOLVED, ClusterProject, Proje
 from support.twilio import FakeTwilio
 
 # The README's commands use fixed ports and names.
-pytestmark = pytest.mark.exclusive
+pytestmark = [pytest.mark.exclusive, pytest.mark.usefixtures("no_abandoned_containers")]
 
 # The blocks that `TestJobs` runs, because they need aklight-jobs.
 JOBS_BLOCKS = ("COMPOSE_PROFILES=jobs", "aklight sql", "job run")

@@ -85,7 +85,22 @@ def jobs_image(build_stage, jobs_program):
 
 
 @pytest.fixture(scope="session")
-def new_checkout(tmp_path_factory, build_stage, programs):
+def no_abandoned_containers():
+    """Removes the containers that a killed session has left, with their volumes. They hold fixed ports and names."""
+    template = '{{.ID}} {{.Label "com.docker.compose.project.working_dir"}}'
+    containers = re.findall(r"(?m)^(\w+) .*/checkout\d+/aklight-e2e\b", run("docker", "ps", "-a", "--format", template))
+    if not containers:
+        return
+
+    volumes = run("docker", "inspect", "--format={{range .Mounts}}{{.Name}} {{end}}", *containers).split()
+    run("docker", "update", "--restart=no", *containers, check=False)
+    run("docker", "rm", "--force", *containers)
+    for volume in set(volumes):
+        run("docker", "volume", "rm", volume)
+
+
+@pytest.fixture(scope="session")
+def new_checkout(tmp_path_factory, build_stage, programs, no_abandoned_containers):
     """Returns a function that copies the deployment files into a new directory, and returns that directory."""
     build_stage("Dockerfile", programs / "aklight", programs / "stress")
 
