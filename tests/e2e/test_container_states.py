@@ -119,7 +119,7 @@ def top(project, aklight, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def logged_in_context(project, samples, names, top, screenshots, tmp_path_factory):
-    fragment = re.search(r"#login=\S+", project.exec("broker1", "aklight", "login-link"))[0]
+    fragment = re.search(r"#login=\S+", project.exec("broker1", "aklight", "users", "login-link"))[0]
     url = f"http://localhost:{project.brokers[0].http_port}/"
     with browser.launch() as context:
         page = browser.open_page(context, url + fragment)

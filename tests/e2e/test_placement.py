@@ -284,7 +284,8 @@ class Workload:
 def test_a_cluster_grows_and_shrinks_under_load_and_faults(processes, aklight):
     with NamespaceNetwork() as network, concurrent.futures.ThreadPoolExecutor() as executor:
         flags = ["--rebalance-rate=2MiB", "--replica-rebuild-delay=20s"]
-        cluster = Cluster(processes, aklight, 3, *flags, auth=True, kafka=True, network=network).start()
+        cluster = Cluster(processes, aklight, 3, *flags, auth=True, kafka=True, network=network, default_timeouts=True)
+        cluster.start()
         create_stream(cluster, "logs", "--partitions=6")
         cluster.admin("stream", "add", "orders", "orders", "--partitions=6")
         produce(cluster[1], [f"PRODUCE|logs/old|k{n}|{os.urandom(50_000).hex()}" for n in range(300)])

@@ -320,7 +320,8 @@ def restart(broker, workload, command=None):
 
 
 def test_a_rolling_restart_under_load_loses_nothing(aklight, processes, mqtt_client):
-    cluster = Cluster(processes, aklight, 3, *SMALL_SEGMENTS, auth=True, kafka=True, mqtt=True).start()
+    cluster = Cluster(processes, aklight, 3, *SMALL_SEGMENTS, auth=True, kafka=True, mqtt=True, default_timeouts=True)
+    cluster.start()
     key = cluster.add_key("load", "--role=admin")
     records = RecordLoad(cluster, key)
     active, paused = ConsumerLoad(records, "active"), ConsumerLoad(records, "paused")

@@ -594,7 +594,7 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     fixture.wait_for_audit("ada", "forget consumers/c1", true);
     assert!(!fixture.audit().iter().any(|entry| {
         entry["account"] == "id"
-            && entry["action"].as_str().is_some_and(|it| it.starts_with("forget"))
+            && entry["action"].as_str().is_some_and(|action| action.starts_with("forget"))
     }));
 }
 
