@@ -5,7 +5,6 @@ device, strace and iptables. With `pytest -s`, it prints every fault and every n
 """
 
 import contextlib
-import fcntl
 import json
 import os
 import signal
@@ -105,19 +104,15 @@ def outage(name, notifications):
 
 
 class TestFaults:
-    def test_the_broker_is_killed_and_cannot_start_again(self, notifications, disk):
-        # `aklight serve` restarts the broker at once, and rules are evaluated even between repeated kills. So the
-        # outage needs the lock of the data directory.
-        def kill_and_take(lock):
+    def test_the_broker_is_killed(self, notifications):
+        # `aklight serve` restarts the broker at once, so one kill is no outage.
+        def kill():
             for pid in pids("broker"):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
 
-        with outage("kill -9 of the broker", notifications) as is_reported, (disk / "data/lock").open() as lock:
-            wait_for(lambda: kill_and_take(lock))
-            wait_for(is_reported, NOTIFICATION_TIMEOUT)
+        with outage("kill -9 of each broker process", notifications) as is_reported:
+            wait_for(lambda: kill() or is_reported(), NOTIFICATION_TIMEOUT)
 
     def test_the_disk_is_full(self, notifications, disk):
         with outage("full disk", notifications) as is_reported:
