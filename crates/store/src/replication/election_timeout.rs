@@ -79,3 +79,19 @@ impl ElectionTimeout {
         self.0 * 8
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_waits_for_a_failover_but_not_as_long_as_its_client() {
+        let client_timeout = Duration::from_secs(5);
+        for bound in [ElectionTimeout::RANGE.start(), ElectionTimeout::RANGE.end()] {
+            let timeout = ElectionTimeout(*bound);
+            let longest_failover = timeout.lease() * 2;
+            assert!(timeout.read_timeout() >= longest_failover, "{timeout:?}");
+            assert!(timeout.read_timeout() < client_timeout, "{timeout:?}");
+        }
+    }
+}
