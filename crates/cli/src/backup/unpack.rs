@@ -17,7 +17,6 @@ use aklight_store::data_dir;
 use aklight_store::data_dir::{DataDirError, IDENTITY_FILE};
 use anyhow::{Context, bail};
 use flate2::read::GzDecoder;
-use nix::unistd::syncfs;
 use tar::Archive;
 
 use super::cluster::{self, TargetArgs};
@@ -157,8 +156,23 @@ fn unpack_to_staging(
         }
     }
     chown_like(dir, staging)?;
-    syncfs(File::open(staging)?).context("the backup cannot be written to the disk")?;
+    sync_dir_all(staging).context("the backup cannot be written to the disk")?;
     Ok(summary)
+}
+
+/// Syncs a directory and everything in it. `syncfs` would also wait for the files of all other programs, and fail with
+/// their errors.
+fn sync_dir_all(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let file_type = entry.file_type()?;
+        if file_type.is_dir() {
+            sync_dir_all(&entry.path())?;
+        } else if file_type.is_file() {
+            File::open(entry.path())?.sync_all()?;
+        }
+    }
+    File::open(dir)?.sync_all()
 }
 
 /// Writes the files of either kind of backup to `staging`. Returns [`RestoreSummary::reduced_streams`].
