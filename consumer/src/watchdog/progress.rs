@@ -6,9 +6,9 @@
 //! and delivers records. For a standby consumer, progress is a renewal by an active consumer that has progress itself.
 //! A consumer without state has no lease. For it, a cluster that has a leader and a connected subscription suffice.
 //!
-//! There is no progress while a partition refuses records, or while the producer of `aklight serve` cannot start,
-//! because rules then get no samples. Other errors only explain a lack of progress. They never cause a notification by
-//! themselves.
+//! There is no progress while a partition refuses records, or while the producer or the broker of `aklight serve`
+//! does not stay up, because rules then get no samples. Other errors only explain a lack of progress. They never cause
+//! a notification by themselves.
 //!
 //! Invariant: the lock is held only to copy a value, so a thread that hangs cannot block the watchdog.
 
@@ -26,8 +26,8 @@ const BLOCKED_AFTER_MS: u64 = 5_000;
 pub enum FailureSource {
     /// The consumer's process, as its supervisor sees it.
     Process,
-    /// The producer of the same supervisor.
-    Producer,
+    /// Another process of the same supervisor, without which no samples arrive.
+    Dependency,
     /// The settings and the state file.
     Startup,
     /// The majority of the brokers.
@@ -70,8 +70,9 @@ impl EvalProgress {
     /// Records that rules were evaluated, by this consumer or by the active one with the same id.
     pub(crate) fn mark_evaluated(&self) {
         let mut state = self.state();
-        let lacks_samples =
-            |it: &FailureSource| matches!(it, FailureSource::Producer | FailureSource::Partition);
+        let lacks_samples = |source: &FailureSource| {
+            matches!(source, FailureSource::Dependency | FailureSource::Partition)
+        };
         if !state.errors.keys().any(lacks_samples) {
             state.evaluated_ms = Some(self.clock.monotonic_ms());
         }
@@ -102,7 +103,7 @@ impl EvalProgress {
     /// Replaces the errors of the components within the consumer's process by one.
     pub(super) fn replace_errors(&self, source: FailureSource, error: String) {
         let errors = &mut self.state().errors;
-        errors.retain(|source, _| *source <= FailureSource::Producer);
+        errors.retain(|source, _| *source <= FailureSource::Dependency);
         errors.insert(source, error);
     }
 

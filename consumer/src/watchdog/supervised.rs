@@ -69,10 +69,11 @@ impl SupervisorWatchdog {
         self.progress.set_error(FailureSource::Process, Some(error));
     }
 
-    /// Sets or clears the reason why the host's producer cannot start. Rules do not count as evaluated meanwhile. A
-    /// rule for missing samples cannot report a producer that has never sent one.
-    pub fn set_producer_error(&self, error: Option<String>) {
-        self.progress.set_error(FailureSource::Producer, error);
+    /// Sets or clears the reason why the host's producer or its only broker does not stay up. Rules do not count as
+    /// evaluated meanwhile. A rule for missing samples cannot report a producer that has never sent one, and a broker
+    /// in a crash loop can deliver a lease record in each of its short runs.
+    pub fn set_dependency_error(&self, error: Option<String>) {
+        self.progress.set_error(FailureSource::Dependency, error);
     }
 }
 

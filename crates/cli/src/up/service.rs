@@ -164,7 +164,7 @@ impl ChildService {
 
     /// Schedules a restart after the process has ended. Returns the delay until the restart.
     pub fn schedule_restart(&mut self, exit_reason: &ExitReason, now_ms: u64) -> Duration {
-        if now_ms.saturating_sub(exit_reason.started_ms) >= HEALTHY_AFTER_MS {
+        if exit_reason.uptime_ms(now_ms) >= HEALTHY_AFTER_MS {
             self.restart_delays = BACKOFF.build();
         }
         let delay = self.restart_delays.next().unwrap_or_default();
@@ -199,6 +199,11 @@ impl ExitReason {
     /// The exit code, if the process was not killed by a signal.
     pub fn code(&self) -> Option<i32> {
         self.status.code()
+    }
+
+    /// Returns for how long the process had run, if it ended at `ended_ms`.
+    pub fn uptime_ms(&self, ended_ms: u64) -> u64 {
+        ended_ms.saturating_sub(self.started_ms)
     }
 }
 

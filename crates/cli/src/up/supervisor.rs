@@ -71,7 +71,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// can be long, because a broker with a large log takes time to read it.
 const WAIT_LOG_INTERVAL_MS: u64 = 10_000;
 
-/// A producer that has run for this long has accepted its settings and its spool.
+/// A process that has run for this long has accepted its settings and its data, and its clients have connected.
 const STARTED_AFTER_MS: u64 = 5_000;
 
 /// The maximum time that the loop sleeps.
@@ -242,19 +242,28 @@ impl Supervisor {
             self.log(&format!("{name} {exit_reason}: its settings are wrong, see its last lines"));
             self.stop(EXIT_FAILED, now_ms);
         } else {
+            // One kill of a process that was working is no outage, because it is restarted at once.
+            let is_failing =
+                exit_reason.code().is_some() || exit_reason.uptime_ms(now_ms) < STARTED_AFTER_MS;
             if let Some((_, watchdog)) = &self.watchdog
-                && self.services[n].stage == STAGE_PRODUCERS
-                && exit_reason.code().is_some()
+                && self.is_dependency(&self.services[n])
+                && is_failing
             {
                 let error = format!(
                     "this host is not monitored, because {name} {exit_reason}: see the log"
                 );
-                watchdog.set_producer_error(Some(error));
+                watchdog.set_dependency_error(Some(error));
             }
             let wait = self.services[n].schedule_restart(exit_reason, now_ms);
             let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
             self.report_failure(n, &text);
         }
+    }
+
+    /// Whether the consumer lacks samples while this service is down.
+    fn is_dependency(&self, service: &ChildService) -> bool {
+        let is_only_broker = service.stage == STAGE_BROKERS && self.layout.brokers.len() == 1;
+        service.stage == STAGE_PRODUCERS || is_only_broker
     }
 
     /// Prints why service `n` does not run, and passes that to the watchdog if the service is the consumer.
@@ -319,10 +328,12 @@ impl Supervisor {
             }
             SupervisorPhase::Running => {
                 self.refresh_keys();
-                if self.in_stage(STAGE_PRODUCERS).all(|it| it.uptime_ms(now_ms) >= STARTED_AFTER_MS)
+                let mut dependencies =
+                    self.services.iter().filter(|service| self.is_dependency(service));
+                if dependencies.all(|service| service.uptime_ms(now_ms) >= STARTED_AFTER_MS)
                     && let Some((_, watchdog)) = &self.watchdog
                 {
-                    watchdog.set_producer_error(None);
+                    watchdog.set_dependency_error(None);
                 }
                 false
             }

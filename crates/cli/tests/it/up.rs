@@ -243,8 +243,8 @@ fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start
 }
 
 #[test]
-fn a_service_reports_a_consumer_that_is_suspended_or_killed_repeatedly() {
-    let scenario = |signal: Signal, cause: &str| {
+fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
+    let scenario = |role: &str, signal: Signal, cause: &str| {
         let dir = temp_dir();
         let port = free_port();
         let mut command = serve_command(dir.path(), port, &["--require-auth"]);
@@ -255,26 +255,27 @@ fn a_service_reports_a_consumer_that_is_suspended_or_killed_repeatedly() {
             let lines = serve.stdout_lines.iter();
             lines.filter(|line| line.contains(mark) && line.contains("alerting-down")).count()
         };
-        let signal_consumer = |serve: &RunningProcess, signal| {
+        let signal_role = |serve: &RunningProcess, signal| {
             for (pid, line) in children(serve.child.id()) {
-                if line.contains(" consumer ") {
+                if line.contains(&format!(" {role} ")) {
                     // The process may have ended since it was listed.
                     let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
                 }
             }
         };
         wait_until("the failure is reported", || {
-            signal_consumer(&serve, signal);
+            signal_role(&serve, signal);
             serve.poll();
             count(&serve, cause) == 1
         });
-        signal_consumer(&serve, Signal::SIGCONT);
+        signal_role(&serve, Signal::SIGCONT);
         serve.wait_for(&["RESOLVED", "alerting-down"]);
         assert_eq!(count(&serve, "THRESHOLD"), 1, "{:#?}", serve.stdout_lines);
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| scenario(Signal::SIGSTOP, "was suspended"));
-        scenario(Signal::SIGKILL, "consumer was killed by SIGKILL");
+        scope.spawn(|| scenario("consumer", Signal::SIGSTOP, "was suspended"));
+        scope.spawn(|| scenario("broker", Signal::SIGKILL, "broker was killed by SIGKILL"));
+        scenario("consumer", Signal::SIGKILL, "consumer was killed by SIGKILL");
     });
 }
 
