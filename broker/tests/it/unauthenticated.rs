@@ -37,7 +37,14 @@ fn http_is_served_however_many_connections_are_stalled() {
     // Each of these clients requests 14 MB and deliberately reads nothing, so that the broker cannot finish its
     // response. The broker must still serve other clients.
     let request = "GET /api/last?match=large/%23 HTTP/1.1\r\nHost: x\r\n\r\n";
-    let not_reading: Vec<_> = (0..4).map(|_| send_raw(broker.http, request)).collect();
+    let mut not_reading = Vec::new();
+    for _ in 0..4 {
+        let socket = send_raw(broker.http, request);
+        // An unoptimized broker needs seconds to build the response, and the connection is stalled only after that.
+        socket.peek(&mut [0]).expect("the response begins");
+        not_reading.push(socket);
+    }
+
     let post_head = "Host: x\r\nContent-Type: application/json\r\nContent-Length: 99\r\n\r\n{";
     let kinds = [
         String::new(),
