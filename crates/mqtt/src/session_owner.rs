@@ -13,7 +13,7 @@ use aklight_store::reading::ReadScope;
 use aklight_store::{
     ClientState, ClientStateHandle, ClientStateWatch, StateOwnerGuard, StoreHandle, Will,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::reason::{Reason, SERVER_BUSY};
 use super::server::{MqttServer, SessionLock};
@@ -23,6 +23,10 @@ use super::topic_names::parse_filter;
 /// How long a new connection waits for the old connection at another broker to release the session. Without the wait,
 /// the takeover could publish the will of a client that has just sent DISCONNECT there.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a new connection waits for the store to publish the session's will, which normally takes less than a
+/// second. After that it publishes the will itself, because the store may be delayed by that of another client.
+const WILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of attempts to take over a session that another connection keeps changing.
 const ATTEMPTS_MAX: usize = 16;
@@ -62,10 +66,20 @@ impl OwnedSession {
         };
         // A timeout is ignored. The session is taken over even if the other connection has not released it.
         let _ = timeout(RELEASE_TIMEOUT, released).await;
+
+        let will_deadline = Instant::now() + WILL_TIMEOUT;
         let mut has_stored_will = false;
         for _ in 0..ATTEMPTS_MAX {
             handle.refresh_states().await?;
             let (old, now_ms) = (stored.get(), handle.now_us() / 1000);
+
+            // The store may be publishing this will. It must not arrive after the messages of the new connection.
+            let is_will_due =
+                old.as_ref().is_some_and(|old| old.publishable_will(now_ms).is_some());
+            if is_will_due && timeout_at(will_deadline, watch.changed()).await.is_ok() {
+                continue;
+            }
+
             let resumable = old
                 .as_ref()
                 .filter(|old| !clean_start && old.keep_ms > 0 && !old.has_expired(now_ms));

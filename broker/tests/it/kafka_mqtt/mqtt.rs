@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use aklight_mqtt::codec::packet;
 use aklight_mqtt::codec::packet::{
@@ -361,6 +362,32 @@ fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
         cluster.get(1, "/metrics").1.contains("\naklight_connections 0\n")
     });
     assert_eq!(wills(&cluster), before);
+}
+
+/// The clients reconnect one after another, so one of them does so while the broker publishes the wills that are due.
+#[test]
+fn a_will_that_is_due_is_not_published_twice_when_its_client_reconnects() {
+    const DELAY_OF_ONE_SECOND: &[u8] = &[0x18, 0, 0, 0, 1];
+    let server = KafkaMqttBroker::start(&[]);
+    let names: Vec<_> = (0..200).map(|n| format!("status/{n}")).collect();
+    let connect_all = || {
+        Vec::from_iter(names.iter().map(|name| {
+            server.mqtt_client(ConnectOptions {
+                will: Some(name),
+                will_properties: DELAY_OF_ONE_SECOND,
+                ..session(name, PERSISTENT)
+            })
+        }))
+    };
+
+    drop(connect_all());
+    std::thread::sleep(Duration::from_secs(1));
+    let _reconnected = connect_all();
+
+    let topics = server.broker.connect().listing("TOPICS|status/#");
+    for topic in topics.iter().filter(|line| line.starts_with("TOPIC|")) {
+        assert!(topic.ends_with("|1"), "{topic}");
+    }
 }
 
 #[test]
