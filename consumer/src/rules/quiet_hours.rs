@@ -63,6 +63,10 @@ pub(super) fn parse_time(text: &str) -> Result<Time, String> {
 }
 
 pub(super) fn parse_zone(text: &str) -> Result<TimeZone, String> {
+    // Without tzdata, the lookup does not even know UTC.
+    if text.eq_ignore_ascii_case("UTC") {
+        return Ok(TimeZone::UTC);
+    }
     TimeZone::get(text).map_err(|_| {
         format!("'{text}' is not a time zone known to this host: write \"UTC\", or a name like \"Europe/Berlin\" (from tzdata)")
     })
