@@ -127,7 +127,9 @@ impl ConnectionLimiter {
             let id =
                 eviction_candidate.or_else(|| fair_share_candidate(&state.connections, peer_ip));
             let Some(id) = id.filter(|_| state.closing < CLOSING_MAX) else {
-                state.last_rejection = Some((peer_ip, now_us + REJECTION_CACHE_US));
+                // On an overloaded host, the search itself can take longer than its result is cached.
+                let expires_us = self.clock.monotonic_us() + REJECTION_CACHE_US;
+                state.last_rejection = Some((peer_ip, expires_us));
                 return None;
             };
             if let Some(connection) = state.connections.remove(&id) {
