@@ -316,21 +316,6 @@ fn unauthenticated_clients_cannot_flood_the_audit_log() {
 }
 
 #[test]
-fn the_padding_of_a_chunked_body_is_not_kept_in_memory() {
-    let fixture = TestBroker::with_auth();
-    let log_in = |padding| {
-        let chunks = format!("1{}\r\nx\r\n", " ".repeat(padding)).repeat(4000);
-        let head = "POST /auth/login HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n";
-        let response = fixture.send(&format!("{head}{JSON}\r\n{chunks}0\r\n\r\n")).lines().next();
-        assert_eq!(response.expect("a line").expect("read"), "HTTP/1.1 400 Bad Request");
-        fixture.broker.peak_kib()
-    };
-    // 16 MB of padding. A debug build on a busy host would not parse much more before the request times out.
-    let (plain, padded) = (log_in(0), log_in(4000));
-    assert!(padded < plain + 8_000, "{plain} KiB became {padded}");
-}
-
-#[test]
 fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
     let fixture = TestBroker::with_auth();
     // The broker responds to `Expect` when it begins to read the body.

@@ -140,3 +140,23 @@ impl DoneResponse {
         Json(Self { done: text.into() })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use super::*;
+
+    /// A client can pad each chunk of one byte, so that it is a slice of another full read buffer.
+    #[tokio::test]
+    async fn a_chunk_is_dropped_before_the_next_one_is_read() {
+        let read_buffer = Bytes::from(vec![b'x'; 4096]);
+        let chunks = (0..3).map(move |_| {
+            assert!(read_buffer.is_unique(), "an earlier chunk is retained");
+            Ok::<_, Infallible>(read_buffer.slice(..1))
+        });
+        let mut body = Body::from_stream(futures_util::stream::iter(chunks));
+
+        assert_eq!(read(&mut body).await.ok().as_deref(), Some(&b"xxx"[..]));
+    }
+}
