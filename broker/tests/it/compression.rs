@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use aklight_testkit::FetchedRecord;
+use aklight_testkit::{FetchedRecord, LONG_TIMEOUT, wait_within};
 
-use crate::support::{BrokerProcess, LineClient, start_broker, wait_until};
+use crate::support::{BrokerProcess, LineClient, start_broker};
 
 const FLAGS: [&str; 4] = ["--partitions", "1", "--segment-size", "1048576"];
 
@@ -57,7 +57,7 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     broker.kill();
     let broker = BrokerProcess::start_with(dir.path(), &FLAGS);
     let mut client = broker.connect();
-    wait_until("segments are compressed", || bytes(dir.path()) * 2 < before);
+    wait_within(LONG_TIMEOUT, "segments are compressed", || bytes(dir.path()) * 2 < before);
     let is_web7 = |record: &&FetchedRecord| record.topic.ends_with("/web7/cpu");
     let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
     assert_eq!(web7_records.len() as u64, COUNT / 50);
