@@ -190,11 +190,19 @@ async fn recorded_states(broker: &TestBroker) -> BTreeMap<String, Vec<String>> {
 /// Waits until `alerts` alerts have at least `records` records each. Counting is far cheaper than reading them.
 fn wait_until_recorded(broker: &TestBroker, alerts: usize, records: u64) {
     let mut client = broker.process.connect();
-    wait_until("all alerts are recorded", || {
+    let mut count_recorded = || {
         let lines = client.listing("TOPICS|alerts/hot/#");
         let counts = lines.iter().filter_map(|line| line.split('|').nth(2)?.parse::<u64>().ok());
-        counts.filter(|count| *count >= records).count() == alerts
-    });
+        counts.filter(|count| *count >= records).count()
+    };
+
+    // An unoptimized consumer needs many seconds of CPU time for all of them, so only a lack of progress is a failure.
+    let mut recorded = 0;
+    while recorded < alerts {
+        recorded = wait_until("more alerts are recorded", || {
+            Some(count_recorded()).filter(|count| *count > recorded)
+        });
+    }
 }
 
 /// The test fires so many alerts at once that their records overflow the consumer's queue of alert events. It
