@@ -385,6 +385,7 @@ fn a_will_that_is_due_is_not_published_twice_when_its_client_reconnects() {
     let _reconnected = connect_all();
 
     let topics = server.broker.connect().listing("TOPICS|status/#");
+    assert!(topics[0].starts_with("TOPIC|"), "no will was published: {topics:?}");
     for topic in topics.iter().filter(|line| line.starts_with("TOPIC|")) {
         assert!(topic.ends_with("|1"), "{topic}");
     }

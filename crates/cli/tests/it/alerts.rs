@@ -203,6 +203,7 @@ fn wait_until_recorded(broker: &TestBroker, alerts: usize, records: u64) {
             Some(count_recorded()).filter(|count| *count > recorded)
         });
     }
+    assert_eq!(recorded, alerts);
 }
 
 /// The test fires so many alerts at once that their records overflow the consumer's queue of alert events. It
