@@ -3,6 +3,7 @@
 `pytest -s` shows how many values were compared.
 """
 
+import collections
 import contextlib
 import random
 import threading
@@ -59,10 +60,21 @@ def generate(start, end):
     ]
 
 
-def send(url, series, is_selected, key=None):
-    selected = [(labels, [sample for sample in samples if is_selected(sample[0])]) for labels, samples in series]
-    if selected := [(labels, samples) for labels, samples in selected if samples]:
-        assert remote_write(url, selected, key).status == 204
+def split(series, batch_of):
+    """Divides the samples into batches of series. `batch_of` returns the key of a batch for a time in seconds."""
+    batches = collections.defaultdict(list)
+    for labels, samples in series:
+        samples_by_batch = collections.defaultdict(list)
+        for time_ms, value in samples:
+            samples_by_batch[batch_of(time_ms // 1000)].append((time_ms, value))
+
+        for key, batch_samples in samples_by_batch.items():
+            batches[key].append((labels, batch_samples))
+    return dict(batches)
+
+
+def send(url, series, key=None):
+    assert remote_write(url, series, key).status == 204
 
 
 def block_files(broker):
@@ -92,8 +104,9 @@ def test_a_week_of_samples_gives_the_results_of_prometheus(processes, aklight, t
     series = generate(start, end)
     assert len(series) >= 200
     prometheus = start_prometheus(processes)
-    for hour in range(start, end, HOUR):
-        send(prometheus, series, lambda ms: hour <= ms / 1000 < hour + HOUR)
+    hours = split(series, lambda seconds: seconds // HOUR)
+    for hour in sorted(hours):
+        send(prometheus, hours[hour])
     requests = [("query_range", dict(query=query, start=start, end=end + HOUR, step=2 * HOUR + 7)) for query in QUERIES]
     requests += [("query", dict(query=query, time=end)) for query in ('{instance="host7"}[7d]', "changes(up[7d])")]
     expected = [api(prometheus, path, **fields) for path, fields in requests]
@@ -109,14 +122,17 @@ def test_a_week_of_samples_gives_the_results_of_prometheus(processes, aklight, t
     cluster = Cluster(processes, aklight, 1, "--segment-size=1MiB", "--self-scrape-interval=0", auth=True).start()
     first = cluster[1]
 
-    def is_late(ms):
-        return ms // 1000 // INTERVAL % 50 < 3
+    def day_or_late(seconds):
+        if seconds // INTERVAL % 50 < 3:
+            return "late"
+        return (seconds - start) // DAY
 
-    for day in range(start, end, DAY):
-        send(first.url, series, lambda ms: day <= ms / 1000 < day + DAY and not is_late(ms), cluster.key)
+    batches = split(series, day_or_late)
+    for day in range(7):
+        send(first.url, batches[day], cluster.key)
     kill_while_blocks_are_written(first, "/api/series/flush")
     first.http("/api/series/flush", b"")
-    send(first.url, series, is_late, cluster.key)
+    send(first.url, batches["late"], cluster.key)
     check(first, "after a kill during a flush, with late samples in the head")
     first.http("/api/series/flush", b"")
     kill_while_blocks_are_written(first, "/api/series/flush?compact=true")
