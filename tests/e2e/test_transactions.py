@@ -5,6 +5,7 @@ import collections
 import contextlib
 import itertools
 import json
+import math
 import os
 import random
 import re
@@ -51,7 +52,7 @@ def open_transactions(cluster):
 class Bank:
     """Runs instances of applications/bank.py, sends transfers, and checks each entry as soon as it can be read."""
 
-    def __init__(self, cluster, generator):
+    def __init__(self, cluster, generator, max_pending):
         permissions = [f"--permission={it}" for it in ("read #", "write #", "consumer bank", "consumer bank-restore")]
         key = cluster.add_key("bank", *permissions)
         for topic in ("transfers", "entries"):
@@ -67,10 +68,12 @@ class Bank:
         self.instances, self.starts = {f"bank-{n}": None for n in range(2)}, 0
         # The entries that were not read yet, by transfer.
         self.sent, self.pending = 0, {}
+        self.max_pending = max_pending
         self.balances, self.expected_balances = {}, collections.Counter()
 
     def send(self):
-        while self.sent < (time.monotonic() - self.started) * TRANSFERS_PER_SECOND:
+        due = (time.monotonic() - self.started) * TRANSFERS_PER_SECOND
+        while self.sent < due and len(self.pending) < self.max_pending:
             (source, target), amount = self.generator.sample(range(ACCOUNTS), 2), self.generator.randint(1, 1000)
             transfer = {"number": self.sent, "source": source, "target": target, "amount": amount}
             self.producer.produce("transfers", json.dumps(transfer), partition=source % PARTITIONS)
@@ -128,7 +131,9 @@ def test_balances_are_exact_while_brokers_and_instances_are_killed_and_paused(st
     seed = request.config.getoption("seed") or random.randrange(1 << 32)
     print(f"--seed={seed}")
     cluster, generator = start_cluster(3, auth=True, kafka=True, default_timeouts=True), random.Random(seed)
-    bank, faults = Bank(cluster, generator), collections.Counter()
+    # Unoptimized brokers on a slow host cannot keep the rate. Without a limit, their backlog grows with each fault.
+    bank = Bank(cluster, generator, max_pending=math.inf if seconds else 4 * TRANSFERS_PER_SECOND)
+    faults = collections.Counter()
 
     def coordinator():
         return wait_for(lambda: cluster.brokers.get(cluster[1].http("/cluster").json()["groups"][0]["leader"]))
