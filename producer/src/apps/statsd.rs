@@ -47,9 +47,16 @@ const IDLE_FLUSHES_MAX: u32 = 86_400;
 /// The retry delay if the UDP port could not be bound.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The upper bounds of a timer's histogram buckets, in seconds. They are the default bounds of Prometheus.
-const BUCKET_BOUNDS: [&str; 12] =
-    ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "+Inf"];
+/// The upper bounds of a timer's histogram buckets, in seconds. Up to 10 they are the default bounds of Prometheus. The
+/// others are for jobs that take up to a day.
+const BUCKET_BOUNDS: [&str; 27] = [
+    "0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "20", "30",
+    "45", "60", "120", "300", "600", "1200", "1800", "3600", "7200", "14400", "28800", "57600",
+    "86400", "+Inf",
+];
+
+/// The value of the label for a tag that has none. A label with an empty value would count as missing.
+const BARE_TAG_VALUE: &str = "true";
 
 /// The maximum number of distinct values that are counted in one second, over all StatsD sets (type `s`) together.
 const SET_MEMBERS_MAX: usize = 100_000;
@@ -154,7 +161,10 @@ impl StatsdAggregator {
             }
             has_tags |= part.starts_with('#');
             let pairs = part.strip_prefix('#').into_iter().flat_map(|tags| tags.split(','));
-            let pairs = pairs.filter_map(|tag| tag.split_once(':'));
+            let pairs = pairs.filter(|tag| !tag.is_empty()).map(|tag| match tag.split_once(':') {
+                Some((name, "")) => (name, BARE_TAG_VALUE),
+                pair => pair.unwrap_or((tag, BARE_TAG_VALUE)),
+            });
             tags.extend(pairs.map(|(name, text)| (sanitized(name), text)));
         }
         let tags: Vec<_> = tags.iter().map(|(name, text)| (&**name, *text)).collect();
@@ -376,5 +386,27 @@ mod tests {
             (samples.len(), &*samples[PER_SOURCE_MAX]),
             (PER_SOURCE_MAX + 1, "statsd_refused_lines_total 9")
         );
+    }
+
+    #[test]
+    fn tags_without_a_value_distinguish_series() {
+        let mut samples = flushed(
+            &mut StatsdAggregator::new("p".to_owned()),
+            "size:100|g|#blue\nsize:7|g|#green",
+        );
+        samples.sort();
+        assert_eq!(samples, [r#"size{blue="true"} 100"#, r#"size{green="true"} 7"#]);
+    }
+
+    #[test]
+    fn the_buckets_of_a_timer_cover_long_jobs() {
+        let samples =
+            flushed(&mut StatsdAggregator::new("p".to_owned()), "wait:45000|ms\nwait:7000000|ms");
+        for (bound, count) in [(30, 0), (45, 1), (3600, 1), (7200, 2)] {
+            assert!(
+                samples.contains(&format!(r#"wait_seconds_bucket{{le="{bound}"}} {count}"#)),
+                "{samples:?}"
+            );
+        }
     }
 }
