@@ -75,7 +75,11 @@ impl Sample {
     /// When the topic is one of AKLight's own and the payload is invalid, or when the payload is a staleness marker.
     pub fn from_record(topic: &Topic, payload: &[u8]) -> Result<Self, SampleError> {
         if NATIVE_PREFIXES.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
-            return Self::parse(payload);
+            let sample = Self::parse(payload)?;
+            // A producer always states its interval, but a script may write to these topics too.
+            let irregular = topic.as_str().starts_with("metrics/")
+                && !sample.fields.contains_key("interval_ms");
+            return Ok(Self { irregular, ..sample });
         }
         let as_text = || std::str::from_utf8(payload).ok().map(str::trim).into();
         let fields = match serde_json::from_slice(payload).unwrap_or_else(|_| as_text()) {
@@ -242,5 +246,15 @@ mod tests {
         for invalid in [&b"{}"[..], br#"{"value":"1"}"#, br#"{"value":null}"#] {
             assert_eq!(Sample::parse(invalid), Err(SampleError::NoValue));
         }
+    }
+
+    #[test]
+    fn a_source_without_an_interval_is_irregular_below_the_topics_of_hosts_too() {
+        let topic = Topic::new("metrics/docker/a/cpu").expect("a topic");
+        let is_irregular = |payload: &str| {
+            Sample::from_record(&topic, payload.as_bytes()).map(|sample| sample.irregular)
+        };
+        assert_eq!(is_irregular(r#"{"ts":1,"value":95}"#), Ok(true));
+        assert_eq!(is_irregular(r#"{"ts":1,"value":95,"interval_ms":1000}"#), Ok(false));
     }
 }
