@@ -34,6 +34,8 @@ pub struct Queue {
     pub(crate) failures: FailureLog,
     /// The number of messages that the last purge has removed. Checkpoints do not hold it.
     purged: u64,
+    /// The monotonic time until which expired messages are kept, because the clock may be wrong.
+    grace_until_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -79,7 +81,15 @@ impl Queue {
             dead_lettered: 0,
         };
         let (ranges, failures) = Default::default();
-        let mut queue = Self { name, settings: Arc::default(), meta, ranges, failures, purged: 0 };
+        let mut queue = Self {
+            name,
+            settings: Arc::default(),
+            meta,
+            ranges,
+            failures,
+            purged: 0,
+            grace_until_ms: None,
+        };
         queue.ranges.limits = queue.limits();
         queue
     }
@@ -97,8 +107,15 @@ impl Queue {
     ) -> serde_json::Result<Self> {
         let QueueCheckpoint(name, settings, meta, failures, mut ranges) = saved;
         let settings = serde_json::from_slice(&settings)?;
-        let mut queue =
-            Self { name, settings, meta, ranges: RangeIndex::default(), failures, purged: 0 };
+        let mut queue = Self {
+            name,
+            settings,
+            meta,
+            ranges: RangeIndex::default(),
+            failures,
+            purged: 0,
+            grace_until_ms: None,
+        };
         ranges.iter_mut().for_each(|(_, range)| range.meta.start_timer(now));
         queue.ranges = RangeIndex::new(queue.limits(), ranges);
         Ok(queue)
@@ -447,6 +464,30 @@ impl Queue {
         self.failures.get(id)
     }
 
+    /// Ends the delays and timeouts that have passed. Messages are normally removed as they expire, so one that has expired long
+    /// ago may show a wrong clock. It gets a grace period of a tenth of that time.
+    pub(crate) fn advance(&mut self, now: ClockReading) {
+        /// Unsynchronized clocks differ by minutes.
+        const OVERDUE_MS_MIN: u64 = 10 * 60_000;
+        /// An expired message blocks its group until it is removed.
+        const GRACE_MS_MAX: u64 = 3_600_000;
+
+        self.ranges.advance(now);
+
+        let first_ms = self.ranges.expiries.first().map_or(u64::MAX, |(expiry_ms, _)| *expiry_ms);
+        let overdue_ms = now.log_ms.saturating_sub(first_ms.max(self.meta.changed_ms));
+        if overdue_ms < OVERDUE_MS_MIN {
+            self.grace_until_ms = None;
+        } else {
+            self.grace_until_ms
+                .get_or_insert(now.monotonic_ms + (overdue_ms / 10).min(GRACE_MS_MAX));
+        }
+    }
+
+    fn grace_left_ms(&self, now: ClockReading) -> u64 {
+        self.grace_until_ms.unwrap_or_default().saturating_sub(now.monotonic_ms)
+    }
+
     /// Returns the events that the leader must write without a client's request. They remove expired messages, and move
     /// messages that have used up their attempts to the dead-letter queue.
     pub fn maintenance_events(
@@ -454,7 +495,7 @@ impl Queue {
         now: ClockReading,
     ) -> impl Iterator<Item = QueueEvent> + use<> {
         let expired = self.ranges.expiries.range(..=(now.log_ms, u64::MAX)).map(|(_, id)| *id);
-        let expired = self.id_ranges(expired);
+        let expired = if self.grace_left_ms(now) > 0 { None } else { self.id_ranges(expired) };
         let remove =
             expired.map(|messages| QueueEvent::Remove { messages, reason: RemovalReason::Expired });
         let exhausted = self.id_ranges(self.ranges.exhausted.iter().copied()).map(|messages| {
@@ -488,7 +529,9 @@ impl Queue {
     pub fn next_deadline_ms(&self, now: ClockReading) -> Option<u64> {
         let RangeIndex { timers, expiries, .. } = &self.ranges;
         let timer = timers.first().map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
-        let expiry = expiries.first().map(|(deadline, _)| deadline.saturating_sub(now.log_ms));
+        let expiry = expiries
+            .first()
+            .map(|(deadline, _)| deadline.saturating_sub(now.log_ms).max(self.grace_left_ms(now)));
         timer.into_iter().chain(expiry).min()
     }
 }

@@ -109,7 +109,7 @@ impl QueueTable {
 
     /// Marks messages as ready if their delay or visibility timeout has passed.
     pub fn advance(&mut self, now: ClockReading) {
-        self.queues.values_mut().for_each(|queue| queue.ranges.advance(now));
+        self.queues.values_mut().for_each(|queue| queue.advance(now));
     }
 
     /// Restarts the visibility timeout of every in-flight message. A new leader does this, because it does not know

@@ -246,6 +246,22 @@ fn delay_expiry_and_deduplication_follow_the_headers() {
 }
 
 #[test]
+fn a_clock_that_is_far_ahead_removes_messages_only_after_a_grace_period() {
+    let mut partition = TestPartition::default();
+    partition.send("", &[("$ttl", "86400000")]);
+    let mut removes = |log_ms, monotonic_ms| {
+        let now = ClockReading { log_ms, monotonic_ms };
+        partition.table.advance(now);
+        partition.queue().maintenance_events(now).count() > 0
+    };
+
+    let wrong_ms = 500 * 86_400_000;
+    assert!(!removes(wrong_ms, 0) && !removes(wrong_ms, 3_000_000));
+    assert!(!removes(4_000_000, 3_000_000), "the clock is corrected");
+    assert!(!removes(wrong_ms, 4_000_000) && removes(wrong_ms, 8_000_000));
+}
+
+#[test]
 fn in_flight_messages_are_limited() {
     let mut partition = with_messages(&vec![""; IN_FLIGHT_MAX as usize + 1]);
     while !partition.receive(10_000).is_empty() {}
