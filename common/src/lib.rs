@@ -5,6 +5,7 @@
 //!
 //! The log (crate `aklight-log`) and Raft (crate `aklight-store`) are deliberately not part of this crate.
 
+pub mod budget;
 pub mod byte_scan;
 pub mod clock;
 pub mod histogram;

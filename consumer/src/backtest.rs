@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use aklight_client::QuerySample;
+use aklight_common::budget::Budget;
 use aklight_common::{Topic, series};
 
 use crate::alerts::Alert;
@@ -17,7 +18,7 @@ use crate::engine::alert_context::AlertContext;
 use crate::notify::render::banner;
 use crate::rules::container_names::{ContainerNames, ContainerUpdate};
 use crate::rules::evaluator::{ContainerLabels, EvalResult};
-use crate::rules::query::{QueryRule, RuleGroup};
+use crate::rules::query::{QueryRule, RULE_BYTES_MAX, RuleGroup};
 use crate::rules::{
     AlertTransition, NotifyScope, QuietHours, RuleEvaluator, RuleSet, TopicSubject,
 };
@@ -150,22 +151,32 @@ impl Backtest {
     /// result of its range query.
     ///
     /// # Errors
-    /// If there are too many alerts.
+    /// If there are too many alerts, or the budget is exhausted.
     pub fn process_results(
         &mut self,
         (group, rule): (&RuleGroup, &QueryRule),
         times: impl Iterator<Item = u64>,
         samples: Vec<QuerySample>,
+        budget: &Budget,
     ) -> Result<Vec<BacktestAlert>, String> {
         let (mut by_time, mut alerts) = (BTreeMap::<u64, Vec<_>>::new(), Vec::new());
         samples.into_iter().for_each(|sample| by_time.entry(sample.ms).or_default().push(sample));
         for at_ms in times {
             self.now_ms = at_ms;
-            let evaluation =
-                rule.evaluate(group, at_ms, &by_time.remove(&at_ms).unwrap_or_default())?;
+            let result = by_time.remove(&at_ms).unwrap_or_default();
+            let evaluation = rule.evaluate(group, at_ms, &result, &budget.child(RULE_BYTES_MAX))?;
             let mut transitions = self.evaluator.apply_evaluation(&evaluation, at_ms)?;
             transitions.extend(self.evaluator.tick(at_ms, 0));
-            alerts.extend(self.to_alerts(&transitions, ""));
+
+            let new = self.to_alerts(&transitions, "");
+            let details = new.iter().filter_map(|new| new.alert.details.as_deref());
+            let text_bytes: usize = details
+                .map(|details| details.labels.encoded().len() + details.annotations.encoded().len())
+                .sum();
+            budget
+                .charge(size_of_val(&new[..]) + text_bytes)
+                .map_err(|error| format!("the rule was stopped, because {error}"))?;
+            alerts.extend(new);
         }
         Ok(alerts)
     }

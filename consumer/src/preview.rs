@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 pub use aklight_client::QuerySample;
 use aklight_common::Topic;
+use aklight_common::budget::Budget;
 use serde::Serialize;
 
 use crate::alerts::summarize;
@@ -35,6 +36,7 @@ pub struct FiringPeriod {
 pub struct RulePreview {
     rules: RuleSet,
     backtest: Backtest,
+    budget: Budget,
     /// The topic that is being replayed, and the time of its last sample.
     current: Option<(Topic, u64)>,
     /// The indexes of the periods that have not ended, by topic.
@@ -44,12 +46,13 @@ pub struct RulePreview {
 }
 
 impl RulePreview {
-    /// Begins the preview of a set with one rule.
+    /// Begins the preview of a set with one rule. The periods are incomplete if the budget is exhausted afterwards.
     #[must_use]
-    pub fn new(rules: RuleSet) -> Self {
+    pub fn new(rules: RuleSet, budget: Budget) -> Self {
         Self {
             backtest: Backtest::new(rules.clone()),
             rules,
+            budget,
             current: None,
             open: HashMap::new(),
             periods: Vec::new(),
@@ -125,7 +128,7 @@ impl RulePreview {
     ) -> Result<(), String> {
         let Some(group) = self.rules.groups.first() else { return Ok(()) };
         let Some(rule) = group.rules.first() else { return Ok(()) };
-        let alerts = self.backtest.process_results((group, rule), times, samples)?;
+        let alerts = self.backtest.process_results((group, rule), times, samples, &self.budget)?;
         self.record(alerts);
         Ok(())
     }
@@ -133,8 +136,12 @@ impl RulePreview {
     fn record(&mut self, alerts: Vec<BacktestAlert>) {
         for BacktestAlert { alert, .. } in alerts {
             if alert.kind == ChangeKind::Fired && !self.open.contains_key(&alert.topic) {
-                self.open.insert(alert.topic.clone(), self.periods.len());
                 let text = summarize(&alert);
+                let bytes = 2 * size_of::<FiringPeriod>() + alert.topic.len() + text.len();
+                if self.budget.charge(bytes).is_err() {
+                    return;
+                }
+                self.open.insert(alert.topic.clone(), self.periods.len());
                 self.periods.push(FiringPeriod {
                     topic: alert.topic,
                     text,

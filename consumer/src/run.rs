@@ -326,6 +326,10 @@ impl MainLoop {
                 self.connected = false;
                 self.engine.set_receiving_since(None);
             }
+            ConsumerEvent::Stalled(Some(reason)) => {
+                warn!(reason, "alerting paused for a partition that cannot be read")
+            }
+            ConsumerEvent::Stalled(None) => info!("all partitions can be read again"),
             ConsumerEvent::Rejected(error) if is_permanent(&error) => {
                 bail!("the broker refused: {error}")
             }

@@ -11,6 +11,7 @@ import pytest
 
 from support import ROOT, Cluster, Processes
 from support.mqtt_client import MqttClient
+from support.receiver import Receiver
 
 pytest_plugins = ["support.docker", "support.browser"]
 
@@ -156,3 +157,10 @@ def mqtt_client(processes):
     """Returns a function that creates an `MqttClient`. The clients are closed before the brokers are killed."""
     with contextlib.ExitStack() as stack:
         yield lambda *arguments, **options: stack.enter_context(contextlib.closing(MqttClient(*arguments, **options)))
+
+
+@pytest.fixture
+def webhook():
+    """A `Receiver` on loopback."""
+    with Receiver("127.0.0.1") as receiver:
+        yield receiver

@@ -208,7 +208,7 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     wait_for(lambda: all(it["remote_bytes"] for it in old[1].http("/streams/logs").json()["partitions"]))
     expected, samples, backup = records(old[1], "logs/#"), query(old[1]), tmp_path / "backup.tar.gz"
     old[before].kill()
-    assert old[1].http("/cluster/backup", json={"part": None}, key=key, check=False).status == 403
+    assert old[1].http("/cluster/backup", json={"request": "metadata"}, key=key, check=False).status == 403
     assert "needs --cluster" in old.admin("backup", backup, fails=True)
     assert "omit --dir" in old.admin("backup", "--cluster", backup, f"--dir={tmp_path}", fails=True)
     old.admin("backup", "--cluster", backup, env=os.environ | {"AKLIGHT_DIR": str(tmp_path)})

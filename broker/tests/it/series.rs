@@ -385,13 +385,15 @@ fn an_alert_keeps_firing_when_only_its_newest_record_outlives_retention() {
 }
 
 #[test]
-fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
+fn payloads_that_are_forged_or_would_fill_the_memory_are_refused() {
     let (_dir, broker) = start_broker(&[]);
     let ms = hour_start_ms();
     let mut client = broker.connect();
     for (value, job, length) in [(1, "shop", 1), (2, "bank", 2), (3, "shop", 100_000)] {
         let field = format!("m{{n=\"{}\"}}", "n".repeat(length));
-        produce(&mut client, "metrics/series/shop/-", &json!({"ts": ms, "job": job, field: value}));
+        let payload = json!({"ts": ms, "job": job, field: value}).to_string().replace('\\', r"\\");
+        let reply = client.request(&format!("PRODUCE|metrics/series/shop/-||{payload}"));
+        assert_eq!(reply.starts_with("ACK"), value == 1, "{reply}");
     }
     assert_eq!(instant_query(broker.http, "m", ms), [1.0]);
 }

@@ -20,7 +20,7 @@ use crate::support::{LineClient, try_http, wait_until};
 const SMALL_SEGMENTS: [&str; 2] = ["--segment-size=1MiB", "--compression=none"];
 
 /// These keys select the first and the second of two partitions.
-const KEYS: [&str; 2] = ["a", "b"];
+const KEYS: [&str; 2] = ["a", "d"];
 
 /// Sends a request such as `GET /streams`, and checks that it succeeds. A body of null stands for none.
 #[track_caller]

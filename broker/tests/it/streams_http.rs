@@ -101,9 +101,9 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
     let (_dir, _broker, plain) = start(&[]);
     let client = plain.with_header(JSON);
     create(&client, "logs", "logs/+/debug", 2);
-    // The keys `a` and `b` select the first and the second partition. Only the first gets an offset 2.
+    // The keys `a` and `d` select the first and the second partition. Only the first gets an offset 2.
     let records: Value =
-        ["a", "a", "a", "b"].iter().map(|key| json!({"data": "", "key": key})).collect();
+        ["a", "a", "a", "d"].iter().map(|key| json!({"data": "", "key": key})).collect();
     client.post(&format!("{TOPIC}/logs/web/debug"), records);
     let state = || {
         let streams = client.get("/streams")["streams"].clone();
@@ -161,7 +161,8 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
 fn permissions_and_the_quota_apply_to_streams() {
     let (_dir, _broker, root) = start(&["--require-auth"]);
     let key = |id: &str, permission: &str| root.with_permissions(id, &[permission]);
-    let (owner, other) = (key("owner", "write shop/#"), key("other", "write shop/#"));
+    let owner = root.with_permissions("owner", &["read shop/#", "write shop/#"]);
+    let other = key("other", "write shop/#");
     let (admin, outsider) = (key("manager", "admin shop/#"), key("outsider", "write bank/#"));
     let refuse = |client: &RestClient, request: &str, body: Value, status: u16| {
         text(&client.with_header(JSON).request(request, body, status)["detail"]).to_owned()

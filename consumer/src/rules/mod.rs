@@ -29,7 +29,7 @@ mod quiet_hours;
 pub(crate) mod runtime_rules;
 pub mod state_machine;
 pub mod stored;
-mod template;
+pub mod template;
 mod threshold;
 mod values;
 

@@ -4,10 +4,12 @@
 //! `promql/{rule id}/{job}/{instance}/{hash of the labels}`, so mutes, acknowledgements and the records under `alerts/`
 //! work as for threshold rules. Several rules may have one name, as in Prometheus; the id tells them apart.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use aklight_client::QuerySample;
+use aklight_common::budget::{Budget, BudgetError};
 use aklight_common::labels::{Labels, NAME};
 use aklight_common::sample::{Value, format_float};
 use aklight_common::{Pattern, Topic, series};
@@ -17,11 +19,14 @@ use aklight_protocol::rule_groups::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::template::Template;
+use super::template::{Template, TemplateExpander};
 use super::{Comparison, Condition, Predicate, Rule, RuleSet, Severity, Threshold, ValueCondition};
 
 /// The maximum number of alerts of one rule, whatever the `limit` of its group. Each is in the state file.
 const ALERTS_MAX: usize = 10_000;
+
+/// The memory for parsing the expression of a rule, and for the alerts of one evaluation, in bytes.
+pub const RULE_BYTES_MAX: usize = 128 << 20;
 
 /// The shortest time between two evaluations of a group, in milliseconds.
 pub(super) const INTERVAL_MS_MIN: u64 = 1_000;
@@ -109,7 +114,8 @@ fn alert_topic(rule_id: &str, labels: &Labels) -> String {
 impl QueryRule {
     /// Creates a rule without labels. It is an alerting rule if `is_alerting`, and otherwise a recording rule.
     pub(super) fn new(name: &str, is_alerting: bool, expr: &str) -> Result<Self, String> {
-        let query = Query::parse(expr).map_err(|error| error.to_string())?;
+        let query = Query::parse(expr, &Budget::from_bytes(RULE_BYTES_MAX))
+            .map_err(|error| error.to_string())?;
         if !query.has_values_over_time() {
             return Err("the expression must return an instant vector or a number".to_owned());
         }
@@ -150,33 +156,41 @@ impl QueryRule {
     /// Returns the alerts for the result of an alerting rule's query at one time.
     ///
     /// # Errors
-    /// When there are too many, or two have the same labels. The evaluation then counts as failed.
+    /// When there are too many, two have the same labels, or the templates exceed the budget. The evaluation then counts
+    /// as failed.
     pub fn evaluate(
         &self,
         group: &RuleGroup,
         at_ms: u64,
         result: &[QuerySample],
+        budget: &Budget,
     ) -> Result<RuleEvaluation, String> {
         check_limit(
             result.len(),
             if group.limit > 0 { group.limit.min(ALERTS_MAX) } else { ALERTS_MAX },
         )?;
-        let (rule_id, mut active) =
-            (self.definition.alert_id.clone().unwrap_or_default(), BTreeMap::new());
+        let rule_id = self.definition.alert_id.clone().unwrap_or_default();
+        let mut active = BTreeMap::new();
+
+        let label_templates = LazyCell::new(|| expanders(&self.labels, budget));
+        let annotation_templates = LazyCell::new(|| expanders(&self.annotations, budget));
         for sample in result {
             let value = match &sample.value {
                 Value::Float(value) => *value,
                 Value::Histogram(histogram) => histogram.count,
             };
-            let expand = |labels: Labels, (name, template): &(String, Template)| {
-                labels.with(name, &template.expand(&sample.labels, value))
+            let expand = |mut labels: Labels, templates: &[(&str, TemplateExpander<'_>)]| {
+                for (name, template) in templates {
+                    labels = labels.with(name, &template.expand(&sample.labels, value)?);
+                }
+                budget.charge(labels.encoded().len()).map(|()| labels)
             };
-            let labels = self
-                .labels
-                .iter()
-                .fold(sample.labels.with(NAME, ""), expand)
-                .with("alertname", &self.definition.name);
-            let annotations = self.annotations.iter().fold(Labels::default(), expand);
+            let labels =
+                expand(sample.labels.with(NAME, ""), &label_templates).map_err(template_error)?;
+            let labels = labels.with("alertname", &self.definition.name);
+            let annotations =
+                expand(Labels::default(), &annotation_templates).map_err(template_error)?;
+
             let topic =
                 Topic::new(&alert_topic(&rule_id, &labels)).map_err(|error| error.to_string())?;
             let non_finite_value = (!value.is_finite()).then(|| format_float(value));
@@ -245,6 +259,42 @@ impl QueryRule {
             fallback: Vec::new(),
         })
     }
+}
+
+fn expanders<'a>(
+    templates: &'a [(String, Template)],
+    budget: &Budget,
+) -> Vec<(&'a str, TemplateExpander<'a>)> {
+    templates.iter().map(|(name, template)| (name.as_str(), template.expander(budget))).collect()
+}
+
+fn template_error(error: BudgetError) -> String {
+    format!(
+        "a template was stopped, because {error}: simplify the summary, the labels or the annotations"
+    )
+}
+
+/// Removes series from the result of an alerting rule until it has as many as a rule may have. They are taken from the
+/// sources that have most, so that one source cannot keep the others from alerting.
+///
+/// # Errors
+/// If any were removed. The rest can still be evaluated.
+pub(crate) fn limit_alerts(result: &mut Vec<QuerySample>) -> Result<(), String> {
+    let Err(error) = check_limit(result.len(), ALERTS_MAX) else { return Ok(()) };
+
+    // A key is limited to a host or to a job. So the instances take turns within a job, and the jobs among each other.
+    let mut ranked: Vec<_> = result.drain(..).map(|sample| (0, sample)).collect();
+    for label in ["instance", "job"] {
+        let mut counts = BTreeMap::<String, usize>::new();
+        for (rank, sample) in &mut ranked {
+            let count = counts.entry(sample.labels.get(label).to_owned()).or_default();
+            *count += 1;
+            *rank = (*count).max(*rank);
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+    }
+    result.extend(ranked.into_iter().take(ALERTS_MAX).map(|(_, sample)| sample));
+    Err(format!("{error}: the sources with the most series get only some of their alerts"))
 }
 
 fn check_limit(count: usize, limit: usize) -> Result<(), String> {
@@ -322,4 +372,33 @@ pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSe
         }
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_with_too_many_series_displaces_no_alert_of_another() {
+        let sample = |job: &str, instance: &str| QuerySample {
+            labels: Labels::new([("job", job), ("instance", instance)]),
+            ms: 0,
+            value: 1.0.into(),
+        };
+        let floods: [&dyn Fn(String) -> QuerySample; 3] =
+            [&|_| sample("node", "web1"), &|job| sample(&job, "web1"), &|instance| {
+                sample("shop", &instance)
+            }];
+        for flood in floods {
+            let mut result: Vec<_> =
+                (0..2 * ALERTS_MAX).map(|index| flood(index.to_string())).collect();
+            result.extend((0..20).map(|_| sample("node", "db1")));
+            assert!(limit_alerts(&mut result).is_err());
+            assert_eq!(result.len(), ALERTS_MAX);
+            assert_eq!(
+                result.iter().filter(|sample| sample.labels.get("instance") == "db1").count(),
+                20
+            );
+        }
+    }
 }

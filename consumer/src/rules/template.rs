@@ -3,14 +3,21 @@
 //! The language is Go's `text/template`, with the variables and the functions for text and numbers that
 //! <https://prometheus.io/docs/prometheus/latest/configuration/template_reference/> describes. A template that needs
 //! another function, such as `query`, is refused when it is loaded.
+//!
+//! The library has no limits on time or memory. So the syntax tree is rewritten to pass every argument and every result
+//! through a function that charges a [`Budget`].
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
+use aklight_common::budget::{Budget, BudgetError, check_depth};
 use aklight_common::labels::Labels;
 use aklight_common::text::shorten;
-use gotmpl::parse::{BranchNode, CommandNode, Expr, ListNode, Node, PipeNode};
+use aklight_promql::BoundedRegex;
+use gotmpl::parse::{ActionNode, BranchNode, CommandNode, Expr, ListNode, Node, PipeNode, Pos};
 use gotmpl::{TemplateError, Value};
+use parking_lot::Mutex;
 
 /// Defines the variables of every template.
 const PRELUDE: &str = "{{$labels := .Labels}}{{$value := .Value}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}";
@@ -21,6 +28,25 @@ const NAME: &str = "rule";
 /// The maximum length of an expanded template, in characters. It is stored with each alert.
 const TEXT_CHARS_MAX: usize = 2_000;
 
+/// The maximum length of a template in bytes.
+const SOURCE_BYTES_MAX: usize = 64 << 10;
+
+/// The size of all values that one expansion may compute, in bytes.
+const EXPANSION_BYTES_MAX: usize = 1 << 20;
+
+/// `printf` is not called if its result could be longer than this, in bytes. The estimate is far too high for most calls.
+const PRINTF_BYTES_MAX: usize = 8 << 20;
+
+/// The size of a value besides its text. It limits an expansion to about 16,000 steps.
+const VALUE_BYTES: usize = 64;
+
+/// The functions that the rewritten tree calls. Each returns its argument. A template cannot spell these names.
+const CHARGE: &str = "charge value";
+const CHARGE_FORMAT: &str = "charge format";
+
+/// The functions that take a regular expression.
+const REGEX_FUNCTIONS: [&str; 2] = ["match", "reReplaceAll"];
+
 /// The functions of the language itself.
 const BUILT_IN_FUNCTIONS: [&str; 17] = [
     "and", "eq", "ge", "gt", "html", "js", "le", "len", "lt", "ne", "not", "or", "print", "printf",
@@ -30,7 +56,7 @@ const BUILT_IN_FUNCTIONS: [&str; 17] = [
 type Function = fn(&[Value]) -> Option<Value>;
 
 /// Each function returns `None` for arguments that it does not accept.
-const FUNCTIONS: [(&str, Function); 12] = [
+const FUNCTIONS: [(&str, Function); 10] = [
     ("humanize", |args| format_number(args, humanize)),
     ("humanize1024", |args| {
         format_number(args, |it| {
@@ -47,15 +73,6 @@ const FUNCTIONS: [(&str, Function); 12] = [
         }
         _ => None,
     }),
-    ("match", |args| {
-        strings(args).and_then(|[pattern, input]| {
-            Some(Value::Bool(regex_lite::Regex::new(pattern).ok()?.is_match(input)))
-        })
-    }),
-    ("reReplaceAll", |args| {
-        let [pattern, replacement, input] = strings(args)?;
-        Some(text(regex_lite::Regex::new(pattern).ok()?.replace_all(input, replacement)))
-    }),
     ("stripPort", |args| strings(args).map(|[address]| text(strip_port(address)))),
     ("title", |args| strings(args).map(|[input]| text(title_case(input)))),
     ("toLower", |args| strings(args).map(|[input]| text(input.to_lowercase()))),
@@ -71,11 +88,23 @@ pub struct Template {
 }
 
 impl Template {
-    /// Parses a template, or returns what is wrong with it.
+    /// Parses a template.
+    ///
+    /// # Errors
+    /// A text that says what is wrong with it.
     pub fn parse(source: &str) -> Result<Self, String> {
         if !source.contains("{{") {
             return Ok(Self { source: source.to_owned(), compiled: None });
         }
+        if source.len() > SOURCE_BYTES_MAX {
+            return Err(format!("a template must have at most {SOURCE_BYTES_MAX} bytes"));
+        }
+        // The library limits the nesting of blocks, but also recurses for each `else if`.
+        let actions = source
+            .split("{{")
+            .map(|action| action.trim_start_matches(|c: char| !c.is_ascii_alphabetic()));
+        check_nesting(actions.filter(|action| action.starts_with("else")).count())?;
+
         let parsed = gotmpl::Template::new(NAME).parse(&format!("{PRELUDE}{source}"));
         let parsed = parsed.map_err(|error| match error {
             TemplateError::Parse { message, .. } | TemplateError::Lex { message, .. } => message,
@@ -83,48 +112,184 @@ impl Template {
         })?;
         let mut compiled = gotmpl::Template::new("");
         if let Some(mut tree) = parsed.lookup(NAME).cloned() {
-            prepare_list(&mut tree)?;
+            prepare_list(&mut tree, 0)?;
             compiled = compiled.add_parse_tree(NAME, tree);
         }
         for (name, function) in FUNCTIONS {
-            let error = move |args: &[Value]| {
-                TemplateError::Exec(format!("{name} does not accept {args:?}"))
-            };
-            compiled = compiled.func(name, move |args| function(args).ok_or_else(|| error(args)));
+            compiled = compiled
+                .func(name, move |args| function(args).ok_or_else(|| argument_error(name, args)));
         }
         Ok(Self { source: source.to_owned(), compiled: Some(Arc::new(compiled)) })
     }
 
     /// Returns the template as it was written.
+    #[must_use]
     pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// Expands the template for a series. An error becomes the text, as in Prometheus, so that the alert is still sent.
-    pub fn expand(&self, labels: &Labels, value: f64) -> String {
-        let expanded = self.compiled.as_ref().map_or_else(
-            || self.source.clone(),
-            |compiled| {
-                let map = |labels: &Labels| {
-                    Value::Map(Arc::new(
-                        labels.iter().map(|(name, value)| (name.into(), text(value))).collect(),
-                    ))
-                };
-                let fields = [
-                    ("Labels", map(labels)),
-                    ("Value", Value::Float(value)),
-                    ("ExternalLabels", map(&Labels::default())),
-                    ("ExternalURL", text("")),
-                ];
-                let data = Value::Map(Arc::new(
-                    fields.into_iter().map(|(name, value)| (name.into(), value)).collect(),
-                ));
-                compiled
-                    .execute_template_to_string(NAME, &data)
-                    .unwrap_or_else(|error| format!("<error expanding template: {error}>"))
-            },
-        );
-        shorten(&expanded, TEXT_CHARS_MAX, |_| 1).into_owned()
+    /// Prepares the expansions of one evaluation of a rule, which has this budget.
+    #[must_use]
+    pub fn expander(&self, budget: &Budget) -> TemplateExpander<'_> {
+        let state = Arc::new(Mutex::new(ExpansionState {
+            evaluation: budget.clone(),
+            expansion: budget.clone(),
+            regexes: HashMap::new(),
+            largest_value_bytes: 0,
+            largest_map_len: 0,
+            format: FormatSize::default(),
+        }));
+        let compiled = self.compiled.as_deref().map(|compiled| {
+            let mut compiled = compiled.clone();
+            for name in [CHARGE, CHARGE_FORMAT].into_iter().chain(REGEX_FUNCTIONS) {
+                let state = state.clone();
+                compiled = compiled.func(name, move |args| state.lock().call(name, args));
+            }
+            compiled
+        });
+        TemplateExpander { source: &self.source, compiled, state }
+    }
+}
+
+/// Expands a [`Template`] for the series of one result.
+pub struct TemplateExpander<'a> {
+    source: &'a str,
+    compiled: Option<gotmpl::Template>,
+    state: Arc<Mutex<ExpansionState>>,
+}
+
+struct ExpansionState {
+    evaluation: Budget,
+    expansion: Budget,
+    /// Compiling takes far longer than matching, so all series share the expressions.
+    regexes: HashMap<String, BoundedRegex>,
+    /// The largest value, map and format of the expansion so far. They limit what a call of `printf` can return.
+    largest_value_bytes: usize,
+    largest_map_len: usize,
+    format: FormatSize,
+}
+
+/// What determines the length of the result of `printf`, besides its arguments.
+#[derive(Default)]
+struct FormatSize {
+    verbs: usize,
+    /// The sum of all widths and precisions.
+    padding: usize,
+}
+
+impl FormatSize {
+    fn new(format: &str) -> Self {
+        /// The library's limit for a width, which an argument can give with `*`.
+        const WIDTH_MAX: usize = u16::MAX as usize;
+
+        let mut size = Self::default();
+        for verb in format.split('%').skip(1) {
+            // The brackets of an argument's index may hold any text.
+            let end = verb.find(char::is_alphabetic).unwrap_or(verb.len());
+            let flags = if verb[..end].contains('[') { verb } else { &verb[..end] };
+            let numbers =
+                flags.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
+            size.padding += numbers
+                .map(|digits| digits.parse::<u16>().map_or(WIDTH_MAX, usize::from))
+                .sum::<usize>();
+            size.padding += WIDTH_MAX * flags.matches('*').count();
+            size.verbs += 1;
+        }
+        size
+    }
+}
+
+impl ExpansionState {
+    fn call(&mut self, name: &str, args: &[Value]) -> Result<Value, TemplateError> {
+        let result = match (name, args) {
+            (CHARGE_FORMAT, [value @ Value::String(format)]) => {
+                let FormatSize { verbs, padding } = FormatSize::new(format);
+                self.format.verbs = self.format.verbs.max(verbs);
+                self.format.padding = self.format.padding.max(padding);
+                self.charge(value)
+            }
+            (CHARGE | CHARGE_FORMAT, [value]) => self.charge(value),
+            ("match", [Value::String(pattern), Value::String(input)]) => {
+                self.regex(pattern)?.is_match(input).map(Value::Bool)
+            }
+            (
+                "reReplaceAll",
+                [Value::String(pattern), Value::String(replacement), Value::String(input)],
+            ) => {
+                let output = self.expansion.clone();
+                self.regex(pattern)?.replace_all(input, replacement, &output).map(text)
+            }
+            _ => return Err(argument_error(name, args)),
+        };
+        result.map_err(|error| TemplateError::Exec(error.to_string()))
+    }
+
+    fn charge(&mut self, value: &Value) -> Result<Value, BudgetError> {
+        let bytes = VALUE_BYTES + text_bytes(value);
+        self.expansion.charge(bytes)?;
+
+        // Each verb of `printf` can repeat the same argument, and pads each key and each value of a map.
+        self.largest_value_bytes = self.largest_value_bytes.max(bytes);
+        let padding = self.format.padding.saturating_mul(1 + 2 * self.largest_map_len);
+        if padding.saturating_add(self.format.verbs * self.largest_value_bytes) > PRINTF_BYTES_MAX {
+            return Err(self.expansion.fail(BudgetError::Memory(EXPANSION_BYTES_MAX)));
+        }
+        Ok(value.clone())
+    }
+
+    fn regex(&mut self, pattern: &str) -> Result<&BoundedRegex, TemplateError> {
+        if !self.regexes.contains_key(pattern) {
+            let regex = BoundedRegex::new(pattern, &self.evaluation)
+                .map_err(|error| TemplateError::Exec(error.to_string()))?;
+            self.regexes.insert(pattern.to_owned(), regex);
+        }
+        Ok(&self.regexes[pattern])
+    }
+}
+
+/// Collects the text of an expansion, and charges it.
+struct TemplateOutput {
+    text: String,
+    budget: Budget,
+}
+
+impl fmt::Write for TemplateOutput {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.budget.charge(text.len()).map_err(|_| fmt::Error)?;
+        self.text.write_str(text)
+    }
+}
+
+impl TemplateExpander<'_> {
+    /// Expands the template for a series. An error of the template becomes the text, as in Prometheus, so that the alert
+    /// is still sent.
+    ///
+    /// # Errors
+    /// If the expansion or the whole evaluation exceeds its budget.
+    pub fn expand(&self, labels: &Labels, value: f64) -> Result<String, BudgetError> {
+        let Some(compiled) = &self.compiled else {
+            return Ok(shorten(self.source, TEXT_CHARS_MAX, |_| 1).into_owned());
+        };
+
+        let mut state = self.state.lock();
+        state.expansion = state.evaluation.child(EXPANSION_BYTES_MAX);
+        state.largest_map_len = labels.iter().count();
+        let mut output = TemplateOutput { text: String::new(), budget: state.expansion.clone() };
+        drop(state);
+
+        let data = map([
+            ("Labels", map(labels.iter().map(|(name, value)| (name, text(value))))),
+            ("Value", Value::Float(value)),
+            ("ExternalLabels", map([])),
+            ("ExternalURL", text("")),
+        ]);
+        if let Err(error) = compiled.execute_template_fmt(&mut output, NAME, &data) {
+            output.text = format!("<error expanding template: {error}>");
+        }
+
+        self.state.lock().evaluation.check()?;
+        output.budget.check()?;
+        Ok(shorten(&output.text, TEXT_CHARS_MAX, |_| 1).into_owned())
     }
 }
 
@@ -140,39 +305,76 @@ impl PartialEq for Template {
     }
 }
 
-/// Checks that all functions exist, which the library would only do at an expansion, and reads labels through `index`,
-/// because the library has no empty string for a missing one.
-fn prepare_list(list: &mut ListNode) -> Result<(), String> {
-    list.nodes.iter_mut().try_for_each(|node| match node {
-        Node::List(list) => prepare_list(list),
-        Node::Action(action) => prepare_pipe(&mut action.pipe),
-        Node::If(branch) | Node::Range(branch) | Node::With(branch) => {
-            let BranchNode { pipe, body, else_body, .. } = branch;
-            prepare_pipe(pipe)
-                .and_then(|()| [body].into_iter().chain(else_body).try_for_each(prepare_list))
+fn check_nesting(depth: usize) -> Result<(), String> {
+    check_depth(depth)
+        .map_err(|error| format!("the template is too complex: {error}, counting each 'else'"))
+}
+
+/// Checks that all functions exist, which the library would only do at an expansion, and adds the calls of [`CHARGE`].
+fn prepare_list(list: &mut ListNode, depth: usize) -> Result<(), String> {
+    check_nesting(depth)?;
+    for node in &mut list.nodes {
+        match node {
+            Node::List(list) => prepare_list(list, depth + 1)?,
+            Node::Action(action) => prepare_pipe(&mut action.pipe, depth)?,
+            Node::If(branch) | Node::With(branch) => prepare_branch(branch, depth)?,
+            Node::Range(branch) => {
+                prepare_branch(branch, depth)?;
+                // Each round has a cost, even if its body is empty.
+                let pos = branch.pos;
+                let pipe = call(pos, CHARGE, [Expr::String(pos, "".into())]);
+                branch.body.nodes.insert(0, Node::Action(ActionNode { pos, pipe }));
+            }
+            Node::Template(_) | Node::Define(_) => {
+                return Err("named templates are not supported".to_owned());
+            }
+            Node::Text(_) | Node::Break(_) | Node::Continue(_) => {}
         }
-        Node::Template(_) | Node::Define(_) => Err("named templates are not supported".to_owned()),
-        Node::Text(_) | Node::Break(_) | Node::Continue(_) => Ok(()),
-    })
+    }
+    Ok(())
 }
 
-fn prepare_pipe(pipe: &mut PipeNode) -> Result<(), String> {
-    pipe.commands.iter_mut().flat_map(|command| &mut command.args).try_for_each(prepare_expr)
+fn prepare_branch(branch: &mut BranchNode, depth: usize) -> Result<(), String> {
+    prepare_pipe(&mut branch.pipe, depth)?;
+    prepare_list(&mut branch.body, depth + 1)?;
+    branch.else_body.iter_mut().try_for_each(|list| prepare_list(list, depth + 1))
 }
 
-fn prepare_expr(expr: &mut Expr) -> Result<(), String> {
+fn prepare_pipe(pipe: &mut PipeNode, depth: usize) -> Result<(), String> {
+    check_nesting(depth)?;
+    for mut command in std::mem::take(&mut pipe.commands) {
+        let pos = command.pos;
+        let is_printf =
+            matches!(command.args.first(), Some(Expr::Identifier(_, name)) if name == "printf");
+        for (index, argument) in command.args.iter_mut().enumerate() {
+            // The call that charges an argument is a further level.
+            prepare_expr(argument, depth + 2)?;
+            if index > 0 {
+                let function = if is_printf && index == 1 { CHARGE_FORMAT } else { CHARGE };
+                let value = std::mem::replace(argument, Expr::Nil(pos));
+                *argument = Expr::Pipe(pos, call(pos, function, [value]));
+            }
+        }
+
+        let has_piped_format = is_printf && command.args.len() == 1 && !pipe.commands.is_empty();
+        if has_piped_format {
+            pipe.commands.extend(call(pos, CHARGE_FORMAT, []).commands);
+        }
+        pipe.commands.push(command);
+        pipe.commands.extend(call(pos, CHARGE, []).commands);
+    }
+    Ok(())
+}
+
+/// Also makes an expression read a label through `index`, because the library has no empty string for a missing one.
+fn prepare_expr(expr: &mut Expr, depth: usize) -> Result<(), String> {
     let label = match expr {
-        Expr::Identifier(_, name)
-            if !BUILT_IN_FUNCTIONS.contains(&&**name)
-                && FUNCTIONS.iter().all(|it| it.0 != &**name) =>
-        {
-            let names = FUNCTIONS.map(|it| it.0).join(", ");
-            return Err(format!(
-                "the function '{name}' is not supported: use those of Go, or {names}"
-            ));
+        Expr::Identifier(_, name) => return check_function(name),
+        Expr::Pipe(_, pipe) => return prepare_pipe(pipe, depth),
+        Expr::Chain(_, inner, _) if matches!(**inner, Expr::Identifier(..)) => {
+            return Err("a function has no fields".to_owned());
         }
-        Expr::Pipe(_, pipe) => return prepare_pipe(pipe),
-        Expr::Chain(_, inner, _) => return prepare_expr(inner),
+        Expr::Chain(_, inner, _) => return prepare_expr(inner, depth + 1),
         Expr::Variable(_, name, path) if matches!(&**name, "$labels" | "$externalLabels") => {
             path.pop()
         }
@@ -181,22 +383,40 @@ fn prepare_expr(expr: &mut Expr) -> Result<(), String> {
     };
     if let Some(label) = label {
         let pos = expr.pos();
-        let args = vec![
-            Expr::Identifier(pos, "index".into()),
-            expr.clone(),
-            Expr::String(pos, label.as_str().into()),
-        ];
-        *expr = Expr::Pipe(
-            pos,
-            PipeNode {
-                pos,
-                decl: Vec::new(),
-                commands: vec![CommandNode { pos, args }],
-                is_assign: false,
-            },
-        );
+        let args = [expr.clone(), Expr::String(pos, label.as_str().into())];
+        *expr = Expr::Pipe(pos, call(pos, "index", args));
     }
     Ok(())
+}
+
+fn check_function(name: &str) -> Result<(), String> {
+    let names = [&FUNCTIONS.map(|(name, _)| name)[..], &REGEX_FUNCTIONS].concat();
+    if BUILT_IN_FUNCTIONS.contains(&name) || names.contains(&name) {
+        return Ok(());
+    }
+    Err(format!("the function '{name}' is not supported: use those of Go, or {}", names.join(", ")))
+}
+
+/// Returns the tree of a function call.
+fn call(pos: Pos, function: &str, args: impl IntoIterator<Item = Expr>) -> PipeNode {
+    let args = [Expr::Identifier(pos, function.into())].into_iter().chain(args).collect();
+    PipeNode { pos, decl: Vec::new(), commands: vec![CommandNode { pos, args }], is_assign: false }
+}
+
+fn argument_error(function: &str, args: &[Value]) -> TemplateError {
+    TemplateError::Exec(format!("{function} does not accept {args:?}"))
+}
+
+/// Returns the length of the texts in a value, in bytes.
+fn text_bytes(value: &Value) -> usize {
+    match value {
+        Value::Map(map) => map.iter().map(|(key, value)| key.len() + text_bytes(value)).sum(),
+        _ => value.as_str().map_or(0, str::len),
+    }
+}
+
+fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
+    Value::Map(Arc::new(entries.into_iter().map(|(key, value)| (key.into(), value)).collect()))
 }
 
 fn text(text: impl AsRef<str>) -> Value {
@@ -322,7 +542,9 @@ mod tests {
             ("{{ humanizeTimestamp $value }}", 1_435_065_584.5, "2015-06-23 13:19:44.5 +0000 UTC"),
             (r#"{{ reReplaceAll "(.*):.*" "${1}!" $labels.instance }}"#, 0.0, "db1!"),
         ] {
-            assert_eq!(Template::parse(source).expect(source).expand(&labels, value), expected);
+            let template = Template::parse(source).expect(source);
+            let expanded = template.expander(&Budget::unlimited()).expand(&labels, value);
+            assert_eq!(expanded.as_deref(), Ok(expected));
         }
     }
 
@@ -331,5 +553,43 @@ mod tests {
         let error = Template::parse(r#"{{ if $labels.a }}{{ (query "up") | first }}{{ end }}"#);
         assert!(error.expect_err("refused").starts_with("the function 'query' is not supported"));
         assert!(Template::parse("{{ if }").is_err());
+    }
+
+    fn expand(source: &str) -> Result<String, String> {
+        let expanded =
+            Template::parse(source)?.expander(&Budget::unlimited()).expand(&Labels::default(), 0.0);
+        expanded.map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_deepest_templates_fit_the_stack_and_deeper_ones_are_refused() {
+        let branches =
+            |count| format!("{{{{if 0}}}}{}{{{{end}}}}1", "{{- else if 0}}".repeat(count));
+        let calls = |count| format!("{{{{{}1{}}}}}", "print (".repeat(count), ")".repeat(count));
+        for source in [branches(99), calls(50)] {
+            assert_eq!(expand(&source).as_deref(), Ok("1"));
+        }
+        for source in [branches(2400), calls(51)] {
+            assert!(expand(&source).expect_err("too deep").contains("levels of nesting"));
+        }
+    }
+
+    #[test]
+    fn an_expansion_ends_with_its_budget() {
+        let long = "a".repeat(20_000);
+        for source in [
+            r#"{{$x := "aaaaaaaa"}}{{range 26}}{{$x = print $x $x}}{{end}}"#,
+            r#"{{range 9000000}}{{$x := printf "%9000d" 1}}{{end}}"#,
+            "{{range 9000000}}{{end}}",
+            &format!("{{{{range 1000}}}}{long}{{{{end}}}}"),
+            &format!(r#"{{{{printf "{}" "{long}"}}}}"#, "%[1]s".repeat(8000)),
+            &format!(r#"{{{{reReplaceAll "" "{long}" "{long}"}}}}"#),
+        ] {
+            assert_eq!(
+                expand(source),
+                Err("it needs over 1 MiB of memory".to_owned()),
+                "{source:.60}"
+            );
+        }
     }
 }

@@ -48,6 +48,7 @@ impl MainLoop {
             ConsumerEvent::Message(_) => true,
             ConsumerEvent::Connected { .. } => {
                 self.activity.connected_ticks = Some(0);
+                self.progress.set_error(FailureSource::Delivery, None);
                 true
             }
             ConsumerEvent::Disconnected { reason, .. } => {
@@ -56,6 +57,13 @@ impl MainLoop {
                 self.activity.connected_ticks = None;
                 // No record is lost, because no event is received while a record is buffered.
                 self.buffered.clear();
+                false
+            }
+            ConsumerEvent::Stalled(reason) => {
+                let error = reason
+                    .as_ref()
+                    .map(|reason| format!("stored samples cannot be read: {reason}"));
+                self.progress.set_error(FailureSource::Delivery, error);
                 false
             }
             ConsumerEvent::Rejected(_) => false,

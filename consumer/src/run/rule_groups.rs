@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::{ClientError, ConnectionPool};
+use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
 use aklight_common::sample::STALE;
 use aklight_common::series::{self, RecordHeader, RecordWriter};
@@ -23,13 +24,22 @@ use tracing::{debug, info, warn};
 
 use super::MainLoop;
 use crate::rules::evaluator::warnings::RuleWarning;
-use crate::rules::query::{QueryRule, RuleEvaluation, RuleGroup, recording_dependencies};
+use crate::rules::query::{
+    QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, limit_alerts, recording_dependencies,
+};
 
 /// How far evaluations are behind the clock, in milliseconds, so that the scrape of their time has usually arrived.
 const DELAY_MS: u64 = 2_000;
 
 /// The number of groups that are evaluated at a time. It leaves a broker's query slots to other users.
 const CONCURRENT_GROUPS_MAX: usize = 3;
+
+/// Of the groups whose last evaluation took longer than this, in milliseconds, only one runs at a time. So expensive rules
+/// delay only each other.
+const SLOW_GROUP_MS: u64 = 5_000;
+
+/// The time for the templates of one evaluation of a rule.
+const TEMPLATES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request is tried at each broker of a usual cluster, and then fails. Waiting for a repair or an election would delay
 /// the other rules, and the next evaluation tries again anyway.
@@ -60,6 +70,7 @@ struct RunnerState {
     pool: ConnectionPool,
     clock: SharedClock,
     permits: Semaphore,
+    slow_permits: Semaphore,
     evaluations: mpsc::Sender<RuleEvaluation>,
     /// For each rule of each group.
     health: Mutex<Vec<Vec<RuleHealth>>>,
@@ -97,6 +108,7 @@ impl MainLoop {
                 pool: ConnectionPool::with_retries(self.config.clone(), RETRIES_MAX),
                 clock: Arc::clone(&self.clock),
                 permits: Semaphore::new(CONCURRENT_GROUPS_MAX),
+                slow_permits: Semaphore::new(1),
                 evaluations: sender,
             });
             let tasks = (0..shared.groups.len())
@@ -129,7 +141,7 @@ impl GroupRunner {
             let text = format!(
                 "rule {} cannot be evaluated: {}",
                 rule.definition.name,
-                health.error.as_ref()?
+                without_labels(health.error.as_ref()?)
             );
             Some(RuleWarning::new(&text, health.count >= ERROR_AFTER_FAILURES))
         };
@@ -153,8 +165,10 @@ impl RunnerState {
             group.rules.iter().map(|rule| recording_dependencies(&self.groups, rule)).collect();
         let mut recorded = vec![BTreeSet::new(); group.rules.len()];
         let (mut last_ms, mut published_ms) = (0, 0_u64);
+        let mut is_slow = false;
         loop {
-            let permit = self.permits.acquire().await;
+            let slow_permit = if is_slow { Some(self.slow_permits.acquire().await) } else { None };
+            let permits = (slow_permit, self.permits.acquire().await);
             let start_ms = self.clock.monotonic_ms();
             let Ok(now_ms) = self
                 .pool
@@ -162,7 +176,7 @@ impl RunnerState {
                 .await
                 .inspect_err(|error| debug!(%error, "no time for the rules"))
             else {
-                drop(permit);
+                drop(permits);
                 sleep(RETRY_DELAY).await;
                 continue;
             };
@@ -181,7 +195,9 @@ impl RunnerState {
                         None => self.record(group, rule, &mut recorded[position], at_ms).await,
                     };
                     status.seconds.push((self.clock.monotonic_us() - start_us) as f64 / 1e6);
-                    status.errors.extend(result.clone().err().map(|error| (position, error)));
+                    if let Err(error) = &result {
+                        status.errors.extend([(position, without_labels(error))]);
+                    }
                     self.set_health((index, position), result.err());
                 }
                 let is_due = published_ms.abs_diff(at_ms) >= REPUBLISH_MS;
@@ -190,8 +206,9 @@ impl RunnerState {
                 }
                 self.publish(&format!("{topic}/status"), &status).await;
                 last_ms = at_ms;
+                is_slow = self.clock.monotonic_ms() - start_ms > SLOW_GROUP_MS;
             }
-            drop(permit);
+            drop(permits);
             let elapsed_ms = self.clock.monotonic_ms() - start_ms;
             sleep(Duration::from_millis(
                 (at_ms + group.interval_ms - due_ms).saturating_sub(elapsed_ms) + 1,
@@ -218,12 +235,26 @@ impl RunnerState {
                 return Ok(());
             }
         }
-        let result =
+        let mut result =
             self.pool.query(&rule.definition.expr, at_ms..=at_ms, 1).await.map_err(describe)?;
-        let evaluation = rule.evaluate(&self.groups[group_index], at_ms, &result)?;
+        let completeness = limit_alerts(&mut result);
+
+        let budget = Budget::new(self.clock.clone(), TEMPLATES_TIMEOUT, RULE_BYTES_MAX);
+        let _cancel = budget.cancel_on_drop();
+        let has_alerts = !result.is_empty();
+        let groups = self.groups.clone();
+        let rule = rule.clone();
+        let evaluate = move || rule.evaluate(&groups[group_index], at_ms, &result, &budget);
+        // An idle consumer needs no further thread.
+        let evaluation = if has_alerts {
+            tokio::task::spawn_blocking(evaluate).await.map_err(|error| error.to_string())??
+        } else {
+            evaluate()?
+        };
+
         // The receiver is closed only together with this task.
         let _ = self.evaluations.send(evaluation).await;
-        Ok(())
+        completeness
     }
 
     /// Evaluates a recording rule, and stores its samples before the next rule runs. `previous` holds the series of its
@@ -296,5 +327,32 @@ fn describe(error: ClientError) -> String {
     match error {
         ClientError::Rejected(error) => error.text,
         other => other.to_string(),
+    }
+}
+
+/// Cuts an error before the first labels that it quotes. Whoever may read the status of consumers need not have the
+/// permission to read those series.
+fn without_labels(error: &str) -> String {
+    // A series may be only a name, so the text that introduces it is searched too.
+    let starts = ["{", " have the labels ", " of an operator match "]
+        .map(|text| Some(error.find(text)? + text.len()));
+    match starts.into_iter().flatten().min() {
+        Some(start) => format!("{}… (the consumer's log has the rest)", &error[..start]),
+        None => error.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_published_error_has_no_labels() {
+        for series in ["secret", r#"secret{a="b"}"#, r#"{customer="secret"}"#] {
+            let error = without_labels(&format!(
+                "several series of the result have the labels {series}: aggregate"
+            ));
+            assert!(error.starts_with("several series") && !error.contains("secret"), "{error}");
+        }
     }
 }

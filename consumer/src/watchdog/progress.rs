@@ -6,7 +6,7 @@
 //! and delivers records. For a standby consumer, progress is a renewal by an active consumer that has progress itself.
 //! A consumer without state has no lease. For it, a cluster that has a leader and a connected subscription suffice.
 //!
-//! There is no progress while a partition refuses records, or while the producer or the broker of `aklight serve`
+//! There is no progress while a partition refuses records or cannot be read, or while the producer or the broker of `aklight serve`
 //! does not stay up, because rules then get no samples. Other errors only explain a lack of progress. They never cause
 //! a notification by themselves.
 //!
@@ -35,6 +35,8 @@ pub enum FailureSource {
     Lease,
     /// One of the partitions.
     Partition,
+    /// The reads of one partition for the subscription.
+    Delivery,
     /// The main loop and the engine.
     Engine,
     Subscription,
@@ -71,7 +73,10 @@ impl EvalProgress {
     pub(crate) fn mark_evaluated(&self) {
         let mut state = self.state();
         let lacks_samples = |source: &FailureSource| {
-            matches!(source, FailureSource::Dependency | FailureSource::Partition)
+            matches!(
+                source,
+                FailureSource::Dependency | FailureSource::Partition | FailureSource::Delivery
+            )
         };
         if !state.errors.keys().any(lacks_samples) {
             state.evaluated_ms = Some(self.clock.monotonic_ms());

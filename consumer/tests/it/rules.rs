@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use aklight_client::QuerySample;
+use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
 use aklight_consumer::backtest::Backtest;
 use aklight_consumer::rules::prometheus_file;
@@ -672,7 +673,12 @@ fn a_promql_alert_waits_for_its_for_and_keep_firing_for() {
                 QuerySample { labels: Labels::new([("a", "b")]), ms, value: f64::NAN.into() };
             let result = Vec::from_iter((present == 'x').then_some(sample));
             let alerts = backtest
-                .process_results((&group, &group.rules[0]), [ms].into_iter(), result)
+                .process_results(
+                    (&group, &group.rules[0]),
+                    [ms].into_iter(),
+                    result,
+                    &Budget::unlimited(),
+                )
                 .expect("few");
             alerts.first().map_or(".", |it| &it.alert.state()[..1])
         })

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::AuthError;
 use crate::host_scope::HostScope;
 use crate::ids::IdPattern;
+use crate::topic_writers::WriteScope;
 
 /// The roles, and the permissions of each.
 const ROLES: [(&str, &[&str]); 4] = [
@@ -332,6 +333,15 @@ impl Acl {
     #[must_use]
     pub fn host(&self) -> Option<&str> {
         self.hosts().next().map(HostScope::name)
+    }
+
+    pub(crate) fn write_scopes(&self) -> impl Iterator<Item = WriteScope> {
+        let granted = self
+            .0
+            .iter()
+            .flat_map(|acl| granted_patterns(&acl.entries, Permission::Write))
+            .cloned();
+        granted.map(WriteScope::Topics).chain(self.hosts().cloned().map(WriteScope::HostSeries))
     }
 
     fn hosts(&self) -> impl Iterator<Item = &HostScope> {

@@ -170,6 +170,12 @@ impl Authenticator {
         self.state.snapshot.send_modify(|snapshot| snapshot.directory = Some(directory));
     }
 
+    /// Returns who may write which topics now.
+    #[must_use]
+    pub fn topic_writers(&self) -> crate::TopicWriters {
+        self.state.snapshot().directory.as_deref().map(crate::TopicWriters::new).unwrap_or_default()
+    }
+
     /// Returns the number of users. Keys are not counted.
     #[must_use]
     pub fn user_count(&self) -> usize {
@@ -230,6 +236,21 @@ impl Authenticator {
             identity: None,
             restriction: None,
         }))
+    }
+
+    /// Returns the principal of an account, for a write that the account has requested earlier. Returns `None` if there is
+    /// no such account any more.
+    ///
+    /// # Errors
+    /// `Unavailable` until the accounts are loaded.
+    pub fn deferred_principal(&self, name: &str) -> Result<Option<Principal>, AuthError> {
+        let generation = match self.state.snapshot().directory()?.account(name) {
+            Some(account) => account.generation,
+            None if name == ROOT => 0,
+            None => return Ok(None),
+        };
+        let identity = Identity { name: name.to_owned(), generation, secret: None, token: None };
+        Ok(Some(Principal { identity: Some(Arc::new(identity)), ..self.broker_principal() }))
     }
 
     /// Returns a principal with all permissions, with which the broker collects its own metrics. It must never act for a

@@ -10,10 +10,14 @@ use std::sync::Arc;
 pub use aklight_protocol::api::Session;
 use serde::{Deserialize, Serialize};
 
+use crate::account::ANONYMOUS;
 use crate::account::{Account, CONSUMER_KEY, PRODUCER_KEY};
 
 /// The maximum number of sessions of one account. A further login evicts the oldest.
 const SESSIONS_MAX: usize = 32;
+
+/// Follows the name of a creator that was deleted. No name contains a space.
+const DELETED_SUFFIX: &str = " (deleted)";
 
 /// A change of the accounts or sessions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,13 +93,23 @@ impl AccountDirectory {
                     if old.is_none_or(|old| old.generation != account.generation) {
                         self.sessions.retain(|_, session| session.name != account.name);
                     }
+                    let creator = account.created_by.clone();
                     self.accounts.insert(account.name.clone(), Arc::new(account));
+                    // The creator may have been deleted since it proposed the change.
+                    if let Some(creator) = creator
+                        && creator != ANONYMOUS
+                        && !creator.ends_with(DELETED_SUFFIX)
+                        && !self.accounts.contains_key(&creator)
+                    {
+                        self.disown_accounts_of(&creator);
+                    }
                 }
             }
             DirectoryChange::Delete { name, replaces } => {
                 if self.accounts.get(&name).is_some_and(|old| old.revision == replaces) {
                     self.accounts.remove(&name);
                     self.sessions.retain(|_, session| session.name != name);
+                    self.disown_accounts_of(&name);
                 }
             }
             DirectoryChange::LogIn { session, link } => {
@@ -106,6 +120,17 @@ impl AccountDirectory {
                 }
             }
             DirectoryChange::LogOut { id } => drop(self.sessions.remove(&id)),
+        }
+    }
+
+    /// Keeps a later account with the name of a deleted one from managing the accounts that this one has created.
+    fn disown_accounts_of(&mut self, deleted: &str) {
+        for account in self
+            .accounts
+            .values_mut()
+            .filter(|account| account.created_by.as_deref() == Some(deleted))
+        {
+            Arc::make_mut(account).created_by = Some(format!("{deleted}{DELETED_SUFFIX}"));
         }
     }
 

@@ -35,6 +35,7 @@ mod secret;
 mod sigv4;
 mod state;
 mod token;
+mod topic_writers;
 
 pub use account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY, ROOT};
 pub use acl::{Acl, Permission, PermissionGrant};
@@ -55,3 +56,4 @@ pub use restored_access::RestoredAccess;
 pub use secret::{ClusterSecrets, SECRET_FILE, SHORT_SECRET_CHARS, SecretError};
 pub use sigv4::{RequestSignature, SIGV4_SCHEME, SignedRequest};
 pub use token::{ACCESS_SECONDS, JOIN_SECONDS, LINK_SECONDS, SESSION_SECONDS};
+pub use topic_writers::TopicWriters;

@@ -69,6 +69,9 @@ enum StreamCommand {
     /// Delete a stream with its records
     #[command(visible_alias = "delete")]
     Remove {
+        /// Also delete the history of its metrics, which outlives the records
+        #[arg(long)]
+        delete_history: bool,
         #[command(flatten)]
         stream: NameArgs,
         #[command(flatten)]
@@ -232,17 +235,24 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
         Some(StreamCommand::Set(args)) => set(args).await,
         Some(StreamCommand::DeleteRecords(args)) => delete_records(args).await,
         Some(StreamCommand::Remove {
+            delete_history,
             stream: stream @ NameArgs { name, common },
             confirmation,
         }) => {
             let prompt = async {
+                let history = if *delete_history { ", and the history of its metrics" } else { "" };
                 Ok(format!(
-                    "Delete the stream {name} with {}?",
+                    "Delete the stream {name} with {}{history}?",
                     stream.count_records(None, None).await?
                 ))
             };
             confirmation.ask(prompt).await?;
-            common.http.any_broker().call(|admin| admin.delete_stream(name)).await?;
+            let broker = common.http.any_broker();
+            if *delete_history {
+                broker.call(|admin| admin.delete_stream_with_history(name)).await?;
+            } else {
+                broker.call(|admin| admin.delete_stream(name)).await?;
+            }
             common.output.done(&format!("The stream {name} is deleted."))
         }
     }

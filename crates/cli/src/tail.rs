@@ -103,6 +103,10 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
             ConsumerEvent::Connected { broker, .. } => {
                 tracing::debug!(broker, "connected");
             }
+            ConsumerEvent::Stalled(Some(reason)) => {
+                anstream::eprintln!("warning: some records are delayed: {reason}")
+            }
+            ConsumerEvent::Stalled(None) => {}
             ConsumerEvent::Rejected(error) => bail!("refused: {error}"),
         }
     }
@@ -116,6 +120,7 @@ async fn start_offsets(live: &mut Consumer) -> anyhow::Result<PartitionOffsets> 
             ConsumerEvent::Connected { positions, .. } => {
                 return Ok(positions.into_iter().collect());
             }
+            ConsumerEvent::Stalled(_) => {}
             ConsumerEvent::Rejected(error) => bail!("refused: {error}"),
             ConsumerEvent::Message(_) | ConsumerEvent::Disconnected { .. } => {}
         }

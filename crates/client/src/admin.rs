@@ -289,7 +289,15 @@ impl AdminClient {
         self.mutate(Method::DELETE, &stream_path(name, &suffix)?, None).await
     }
 
-    /// Deletes a stream with its records.
+    /// Deletes a stream with its records, and with the history of its metrics.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn delete_stream_with_history(&self, name: &str) -> Result<(), ClientError> {
+        self.mutate(Method::DELETE, &stream_path(name, "?delete_history=true")?, None).await
+    }
+
+    /// Deletes a stream with its records. A stream that holds the history of metrics is refused.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].

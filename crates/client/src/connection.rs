@@ -597,6 +597,7 @@ fn push_message(reply: Reply<'_>, messages: &mut Vec<Message>) -> bool {
 fn reply_name(reply: &Reply<'_>) -> &'static str {
     match reply {
         Reply::Message { .. } => "MESSAGE",
+        Reply::Stalled(_) => "STALLED",
         Reply::Topic { .. } => "TOPIC",
         Reply::Broker { .. } => "BROKER",
         Reply::Partition { .. } => "PARTITION",

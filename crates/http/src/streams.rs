@@ -194,19 +194,29 @@ pub(crate) async fn delete_records(
     Ok(Json(store.stream(&name).await?))
 }
 
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+pub(crate) struct DeleteQuery {
+    /// Whether the history of the stream's metrics may be deleted too. Without it, a stream that has any is refused.
+    #[serde(default)]
+    delete_history: bool,
+}
+
 /// Deletes a stream with its records.
 ///
 /// Its topics then belong to the stream with the next most specific claim.
-#[cfg_attr(test, utoipa::path(delete, path = "/streams/{name}", params(StreamPath),
+#[cfg_attr(test, utoipa::path(delete, path = "/streams/{name}", params(StreamPath, DeleteQuery),
     responses((status = 204, description = "The stream is deleted"),
         (status = 409, description = "The stream is built in"))))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
-    _: Query<NoQuery>,
+    Query(DeleteQuery { delete_history }): Query<DeleteQuery>,
     request: Request,
 ) -> Result<StatusCode, Problem> {
     check_no_body(request).await?;
-    store.delete_stream(&name).await?;
+    store.delete_stream(&name, delete_history).await?;
     Ok(StatusCode::NO_CONTENT)
 }

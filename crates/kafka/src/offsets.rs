@@ -128,6 +128,11 @@ async fn save_offsets(
     if new.is_empty() {
         return Ok(());
     }
+    client
+        .handle
+        .supersede_pending_offsets(identity.group, &new)
+        .await
+        .map_err(error::group_error_code)?;
     let old = saved.get();
     let permit = permit_for(client, old.as_deref()).await;
     let value = run_with_permit(permit.as_ref(), || {

@@ -13,6 +13,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_common::record::{ProducerSequence, Record};
 use aklight_common::{PartitionId, Pattern};
@@ -52,12 +53,18 @@ const SEQUENCE_MODULUS: u64 = 1 << 31;
 /// An upper bound for the memory that one topic or partition of a waiting request takes, in bytes.
 const ITEM_BYTES: usize = 512;
 
+/// The bounds of a request's timeout. A shorter one would refuse records while a leader is only being contacted. The upper
+/// bound is the default of `delivery.timeout.ms`, and limits how long a request holds memory.
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const TIMEOUT_MAX: Duration = Duration::from_secs(120);
+
 /// A decoded Produce request.
 pub(super) struct ProduceRequest<'a> {
     version: i16,
     correlation_id: i32,
     transactional_id: Option<&'a str>,
     acks: i16,
+    timeout: Duration,
     topics: TopicList<'a, ProducePartition<'a>>,
     frame_bytes: usize,
     is_compressed: bool,
@@ -68,7 +75,9 @@ pub(super) struct ProduceRequest<'a> {
 impl<'a> ProduceRequest<'a> {
     /// Decodes a frame. Returns `None` if it is another request.
     pub(super) fn decode(frame: &'a [u8]) -> io::Result<Option<Self>> {
-        let (header, Request::Produce { transactional_id, acks, topics }) = decode(frame)? else {
+        let (header, Request::Produce { transactional_id, acks, timeout_ms, topics }) =
+            decode(frame)?
+        else {
             return Ok(None);
         };
         let (mut pending_bytes, mut is_compressed) = (transactional_id.map_or(0, str::len), false);
@@ -81,6 +90,8 @@ impl<'a> ProduceRequest<'a> {
             correlation_id: header.correlation_id,
             transactional_id,
             acks,
+            timeout: Duration::from_millis(timeout_ms.try_into().unwrap_or(0))
+                .clamp(TIMEOUT_MIN, TIMEOUT_MAX),
             topics,
             frame_bytes: frame.len(),
             is_compressed,
@@ -208,6 +219,7 @@ pub(super) async fn begin(
 ) -> PendingProduce {
     let is_small = requests.iter().all(ProduceRequest::is_small);
     let is_compressed = requests.iter().any(|request| request.is_compressed);
+    let timeout = requests.iter().map(|request| request.timeout).fold(TIMEOUT_MIN, Duration::max);
     let mut pending = PendingProduce {
         bytes: 0,
         received_ms: client.now_ms(),
@@ -226,7 +238,7 @@ pub(super) async fn begin(
     let mut appender = BatchAppender {
         client,
         cache,
-        writer: client.handle.writer(),
+        writer: client.handle.writer().with_timeout(timeout),
         attributes: Default::default(),
         request: 0,
         remaining: STORED_BYTES_MAX,

@@ -31,7 +31,7 @@ use super::server::KafkaClient;
 use super::topic_names::to_pattern;
 use super::{offsets, topics};
 
-/// The maximum number of entries in [`ConnectionOrder`]: two for each transactional id that the metadata has space for.
+/// After this many new entries of [`ConnectionOrder`], those of unknown and fenced producers are removed.
 const ORDERED_REQUESTS_MAX: usize = 16 << 10;
 
 /// When a connection was accepted.
@@ -46,8 +46,23 @@ pub(super) struct ConnectionPosition {
 #[derive(Default)]
 pub(super) struct ConnectionOrder {
     next_serial: AtomicU64,
-    /// The serial number of the newest connection on which a producer has sent a type of request.
-    newest: Mutex<HashMap<(ProducerEpoch, i16), u64>>,
+    newest: Mutex<NewestConnections>,
+}
+
+#[derive(Default)]
+struct NewestConnections {
+    /// The serial number of the newest connection on which each request was sent.
+    serials: HashMap<OrderedRequest, u64>,
+    /// The number of entries that the last cleanup has left.
+    live: usize,
+}
+
+/// A type of request of one producer. Another account can send the same producer id.
+#[derive(PartialEq, Eq, Hash)]
+struct OrderedRequest {
+    account: String,
+    producer: ProducerEpoch,
+    api_key: i16,
 }
 
 impl ConnectionOrder {
@@ -61,12 +76,21 @@ impl KafkaClient {
     /// Whether the producer may have repeated a request of this type on a newer connection: to this broker, or to another
     /// one that has been the coordinator since this connection was accepted.
     fn is_superseded(&self, producer: ProducerEpoch, key: ApiKey) -> bool {
-        let (ConnectionPosition { epoch, serial }, key) = (self.position, (producer, key as i16));
+        let ConnectionPosition { epoch, serial } = self.position;
         let mut connections = self.server.connection_order.newest.lock();
-        if connections.len() >= ORDERED_REQUESTS_MAX && !connections.contains_key(&key) {
-            connections.clear();
+        if connections.serials.len() >= connections.live + ORDERED_REQUESTS_MAX {
+            let accounts = self.handle.transactional_accounts();
+            connections
+                .serials
+                .retain(|request, _| accounts.get(&request.producer) == Some(&request.account));
+            connections.live = connections.serials.len();
         }
-        let newest = connections.entry(key).or_insert(serial);
+
+        let account = self.handle.principal().account_name().unwrap_or_default().to_owned();
+        let newest = connections
+            .serials
+            .entry(OrderedRequest { account, producer, api_key: key as i16 })
+            .or_insert(serial);
         *newest = serial.max(*newest);
         *newest > serial || epoch != *self.request_epoch.lock()
     }

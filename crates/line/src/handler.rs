@@ -5,6 +5,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use aklight_auth::AUDIT_TOPIC;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
@@ -18,6 +19,7 @@ use aklight_store::{
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::fetch::{self, CommandError, FetchRequest};
@@ -50,7 +52,13 @@ pub(super) struct CommandHandler {
     closed: CancellationToken,
     // See `RetryOrderGuard`.
     has_refusal: Arc<AtomicBool>,
+    // Since when a partition of the subscriptions cannot be read, and whether the client knows that.
+    stalled_since: Option<Instant>,
+    has_reported_stall: bool,
 }
+
+/// A subscriber is notified after this time that a partition cannot be read. A repair or a retry often takes less.
+const STALL_DELAY: Duration = Duration::from_secs(5);
 
 /// The result of the batch that a run has sent to one partition.
 struct BatchReply {
@@ -90,6 +98,8 @@ impl CommandHandler {
     ) -> Self {
         Self {
             has_refusal,
+            stalled_since: None,
+            has_reported_stall: false,
             store,
             server,
             out,
@@ -190,6 +200,7 @@ impl CommandHandler {
             biased;
             queued = queue.recv() => queued.map_or(NextAction::End, NextAction::Work),
             Ok(()) = commits.changed(), if subscribed => NextAction::Push,
+            () = async { Box::pin(sleep(STALL_DELAY)).await }, if subscribed && self.stalled_since.is_some() => NextAction::Push,
         };
         self.permit.set_busy(true);
         Ok(wake)
@@ -208,7 +219,9 @@ impl CommandHandler {
     /// Pushes the next records of the client's subscriptions. Returns whether more records can be pushed immediately.
     fn push(&mut self) -> bool {
         let LineServer { store, fanout, .. } = &*self.server;
-        match self.push_encoder.push(&mut self.subscriptions, &self.store, fanout, &mut self.out) {
+        let pushed =
+            self.push_encoder.push(&mut self.subscriptions, &self.store, fanout, &mut self.out);
+        let has_more = match pushed {
             Ok(pushed) => {
                 store.stats().records_pushed.inc_by(pushed.records);
                 for gap in pushed.gaps {
@@ -224,6 +237,21 @@ impl CommandHandler {
                 store.events().error("read", error.to_string());
                 false
             }
+        };
+        self.report_stall();
+        has_more
+    }
+
+    /// Tells the client when a partition has been unreadable for a while, and when that has ended.
+    fn report_stall(&mut self) {
+        let error = self.subscriptions.read_error();
+        self.stalled_since = error.map(|_| self.stalled_since.unwrap_or_else(Instant::now));
+        let is_stalled = self.stalled_since.is_some_and(|since| since.elapsed() >= STALL_DELAY);
+        if std::mem::replace(&mut self.has_reported_stall, is_stalled) != is_stalled {
+            let reason = error
+                .unwrap_or_default()
+                .replace(|character: char| character == '|' || character.is_control(), " ");
+            self.out.push(&Reply::Stalled(reason.as_bytes()));
         }
     }
 
@@ -390,7 +418,13 @@ impl CommandHandler {
             | Command::History { .. }
             | Command::Days
             | Command::Digest { .. } => {
-                Box::pin(super::history::handle(&self.store, command, &mut self.out)).await?;
+                Box::pin(super::history::handle(
+                    &self.store,
+                    &self.worker.input_closed,
+                    command,
+                    &mut self.out,
+                ))
+                .await?;
             }
             Command::Settings { scope } => {
                 let settings = self.store.settings_to_apply(scope).await?;

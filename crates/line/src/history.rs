@@ -4,12 +4,14 @@
 //! divided into pages for that reason.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use aklight_common::series::{self, value_to_json};
 use aklight_promql::{Annotations, Error, EvalSteps, Query};
 use aklight_protocol::wire::{Command, ErrorCode, HISTORY_PAGE_BYTES, HistoryScope, Reply};
 use aklight_store::history::HistoryReader;
 use aklight_store::{StoreError, StoreHandle};
+use tokio_util::sync::CancellationToken;
 
 use super::fetch::CommandError;
 use super::handler::parse_pattern;
@@ -17,6 +19,9 @@ use super::write_buffer::WriteBuffer;
 
 /// The maximum size of the reply to a QUERY, in bytes. PromQL over HTTP has the same limit.
 const QUERY_BYTES_MAX: usize = 64 << 20;
+
+/// How long a query continues after the end of the input. The client has usually left, but `nc` still waits for the reply.
+const CLOSED_INPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The end of the year 9999 in Unix milliseconds. No sample is later, and sums of such times cannot overflow.
 const MS_MAX: u64 = 253_402_300_799_999;
@@ -62,10 +67,23 @@ fn signed(times: RangeInclusive<u64>) -> RangeInclusive<i64> {
 
 async fn read(
     store: &StoreHandle,
+    input_closed: &CancellationToken,
     work: impl FnOnce(&HistoryReader, &mut Rows) -> Result<(), CommandError> + Send + 'static,
 ) -> Result<Rows, CommandError> {
     let mut rows = Rows::default();
-    match store.query("line", move |reader| work(reader, &mut rows).map(|()| rows)).await {
+    let abandoned = async {
+        input_closed.cancelled().await;
+        tokio::time::sleep(CLOSED_INPUT_TIMEOUT).await;
+        ErrorCode::Unavailable.with_message(
+            "the query was cancelled: keep the connection open, and send QUIT only after the reply",
+        )
+    };
+    let result = tokio::select! {
+        biased;
+        result = store.query("line", move |reader| work(reader, &mut rows).map(|()| rows)) => result,
+        error = abandoned => Err(error.into()),
+    };
+    match result {
         // The store refuses a query that needs too much memory or time. Other permissions would not help.
         Err(CommandError::Refused(error))
             if error.code == ErrorCode::Forbidden && store.principal().acl().is_ok() =>
@@ -84,7 +102,11 @@ fn query(
 ) -> Result<(), CommandError> {
     let promql = std::str::from_utf8(promql)
         .map_err(|_| Error::Invalid("the query is not UTF-8".to_owned()))?;
-    for series in Query::parse(promql)?.range_query(steps, reader, &mut Annotations::default())? {
+    for series in Query::parse(promql, reader.budget())?.range_query(
+        steps,
+        reader,
+        &mut Annotations::default(),
+    )? {
         let name = series.labels.to_string();
         for (ms, value) in steps.times().zip(&series.values) {
             value.as_ref().inspect(|value| rows.push(&name, ms, &value_to_json(value)));
@@ -106,6 +128,7 @@ fn query(
 /// When the command is refused, or the client has disconnected.
 pub(crate) async fn handle(
     store: &StoreHandle,
+    input_closed: &CancellationToken,
     command: Command<'_>,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
@@ -121,11 +144,12 @@ pub(crate) async fn handle(
                 *times.end(),
                 step_ms.try_into().unwrap_or(i64::MAX),
             )?;
-            read(store, move |reader, rows| query(reader, &promql, steps, rows)).await?
+            read(store, input_closed, move |reader, rows| query(reader, &promql, steps, rows))
+                .await?
         }
         Command::History { times, scope, after, .. } => {
             let after = after.map(|(topic, ms)| (topic.to_owned(), ms.min(MS_MAX).cast_signed()));
-            let page = read(store, move |reader, rows| {
+            let page = read(store, input_closed, move |reader, rows| {
                 let mut found = match scope {
                     HistoryScope::Before(ends) => reader.rows(&pattern, signed(times), &ends)?,
                     HistoryScope::Last => {
@@ -141,7 +165,7 @@ pub(crate) async fn handle(
             page.await?
         }
         Command::Digest { times } => {
-            let digest = read(store, move |reader, rows| {
+            let digest = read(store, input_closed, move |reader, rows| {
                 let times = signed(times);
                 let (samples, digest) = reader.digest(times.clone())?;
                 rows.push(
@@ -154,7 +178,7 @@ pub(crate) async fn handle(
             digest.await?
         }
         _ => {
-            let days = read(store, |reader, rows| {
+            let days = read(store, input_closed, |reader, rows| {
                 reader.days()?.into_iter().for_each(|day| rows.push("", day * DAY_MS, b""));
                 Ok(())
             });

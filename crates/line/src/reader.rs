@@ -98,7 +98,7 @@ impl CommandReader {
             budget: Arc::new(Semaphore::new(budget_bytes.div_ceil(PERMIT_BYTES))),
             budget_permits,
             producer: None,
-            run: ProducePipelineBuilder::new(store.writer()),
+            run: ProducePipelineBuilder::new(store.writer().with_producer_order()),
             retry_order: RetryOrderGuard::default(),
             permit,
             closed,

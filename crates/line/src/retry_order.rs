@@ -4,6 +4,8 @@
 //! behind them in the pipeline must not be stored in the new partition first. So when the table of streams changes, the
 //! connection waits for the replies to its earlier records. If one was refused, so are the following ones, until the
 //! producer begins to repeat. This applies only to records with a sequence number, by which a repeat is recognized.
+//!
+//! The store's writer keeps the order within one partition.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -42,7 +42,7 @@ pub(super) struct QueueWorker {
     // Cancelled when the connection has broken, or the broker ends it.
     closed: CancellationToken,
     // Cancelled when the broker reads no further command from the connection.
-    input_closed: CancellationToken,
+    pub(super) input_closed: CancellationToken,
 }
 
 /// DONEs that have no reply yet.

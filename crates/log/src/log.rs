@@ -503,6 +503,12 @@ impl Log {
         self.inner.shared.check_space(bytes)
     }
 
+    /// Makes [`Self::check_space`] also keep this changing number of bytes free, for files that the owner must write
+    /// before it can purge the log. Only the first call has an effect.
+    pub fn share_reserve(&self, bytes: Arc<std::sync::atomic::AtomicU64>) {
+        self.inner.shared.shared_reserve_bytes.get_or_init(|| bytes);
+    }
+
     /// Returns whether the log accepts writes.
     #[must_use]
     pub fn health(&self) -> LogHealth {

@@ -91,6 +91,7 @@ pub(crate) fn open_recovered(
         queued_bytes: AtomicU64::new(0),
         inline_hits: AtomicU64::new(0),
         inline_misses: AtomicU64::new(0),
+        shared_reserve_bytes: Default::default(),
         preallocated_bytes: AtomicU64::new(allocated.saturating_sub(size)),
         indexes: IndexCache::new((!is_driven).then(|| INDEX_BUDGET.share(log))),
         compressing: Mutex::default(),

@@ -105,6 +105,8 @@ pub(crate) struct SharedLog {
     pub inline_misses: AtomicU64,
     /// The number of preallocated bytes after the batches in the file of the open segment.
     pub preallocated_bytes: AtomicU64,
+    /// See [`crate::Log::share_reserve`].
+    pub shared_reserve_bytes: std::sync::OnceLock<Arc<AtomicU64>>,
     pub indexes: IndexCache,
     /// Locked while a segment is compressed.
     pub compressing: Mutex<()>,
@@ -151,7 +153,9 @@ impl SharedLog {
             return Ok(());
         }
         let dir = &self.dir;
-        let needed = total - preallocated + self.options.reserve_bytes;
+        let shared_reserve =
+            self.shared_reserve_bytes.get().map_or(0, |bytes| bytes.load(Ordering::Relaxed));
+        let needed = total - preallocated + self.options.reserve_bytes + shared_reserve;
         match self.disk.free_bytes(dir) {
             Ok(free) if free >= needed => Ok(()),
             Ok(free) => Err(DiskSpaceError::Full { dir: dir.clone(), free, needed }),

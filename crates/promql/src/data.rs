@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use aklight_common::budget::{Budget, BudgetError};
 use aklight_common::labels::Labels;
 use aklight_common::sample::{ChunkInfo, Value};
 
@@ -35,6 +36,14 @@ pub enum Error {
     /// The [`Querier`] has failed.
     #[error(transparent)]
     Querier(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl From<BudgetError> for Error {
+    fn from(error: BudgetError) -> Self {
+        Self::Failed(format!(
+            "the query was stopped, because {error}: select fewer series, a shorter time or a longer step"
+        ))
+    }
 }
 
 /// A value at a time.
@@ -201,11 +210,16 @@ pub trait Querier {
     /// The error ends the query.
     fn select(&self, request: &SelectRequest<'_>, visit: SeriesVisitor<'_>) -> Result<(), Error>;
 
+    /// Returns the budget of the query.
+    fn budget(&self) -> &Budget;
+
     /// Adds to the memory that the query has taken, in bytes. The evaluator calls it regularly, also with 0.
     ///
     /// # Errors
     /// When the query has used up its memory or its time. The error ends the query.
-    fn charge(&self, bytes: usize) -> Result<(), Error>;
+    fn charge(&self, bytes: usize) -> Result<(), Error> {
+        Ok(self.budget().charge(bytes)?)
+    }
 }
 
 /// A computed series.

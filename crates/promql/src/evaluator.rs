@@ -436,7 +436,7 @@ impl Evaluator<'_> {
                 results
             }
             Function::LabelReplace => {
-                functions::label_replace(&mut results, &string_args, |it| {
+                functions::label_replace(&mut results, &string_args, querier.budget(), |it| {
                     charge(querier, it, steps)
                 })?;
                 results

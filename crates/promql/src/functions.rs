@@ -1,5 +1,6 @@
 //! Looks up PromQL's functions by name, and implements those that take an instant vector.
 
+use aklight_common::budget::Budget;
 use aklight_common::histogram::Histogram;
 use aklight_common::labels::{Labels, NAME};
 use aklight_common::sample::Value;
@@ -8,18 +9,14 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use crate::ast::ValueType;
+use crate::bounded_regex::BoundedRegex;
 use crate::data::{Error, ResultSeries};
 use crate::histogram_functions::variance;
-use crate::matcher::compile_anchored;
 use crate::range_functions::RangeFunction;
 use crate::statistics::Statistic;
 
 /// The maximum length of a label that a function builds. Nested calls could otherwise grow it exponentially.
 const LABEL_BYTES_MAX: usize = 16 << 10;
-
-/// The maximum product of the lengths of a regular expression and of the label that `label_replace` matches it against.
-/// A match takes time in proportion to this product, here about a second, and cannot be interrupted.
-const MATCH_COST_MAX: usize = 32 << 20;
 
 /// A callback that gets the labels of each new series. It fails if the query has used up its memory or time.
 pub trait SeriesAccountingFn: FnMut(&Labels) -> Result<(), Error> {}
@@ -200,20 +197,15 @@ pub fn values_at(vector: &[ResultSeries], step: usize) -> impl Iterator<Item = &
 pub fn label_replace(
     vector: &mut [ResultSeries],
     args: &[&str],
+    budget: &Budget,
     charge: impl SeriesAccountingFn,
 ) -> Result<(), Error> {
     let [target, replacement, source, regex] = args[..] else { return Ok(()) };
-    let regex_bytes = regex.len();
-    let regex = compile_anchored(regex).map_err(Error::Failed)?;
+    let regex =
+        BoundedRegex::anchored(regex, budget).map_err(|error| Error::Failed(error.to_string()))?;
     let groups = replacement.matches('$').count();
     relabel(vector, target, charge, |labels| {
-        let text = labels.get(source);
-        if regex_bytes * text.len() > MATCH_COST_MAX {
-            let reason =
-                "the regular expression is too long for such a long label: shorten one of them";
-            return Err(Error::Failed(reason.to_owned()));
-        }
-        let Some(captures) = regex.captures(text) else { return Ok(None) };
+        let Some(captures) = regex.captures(labels.get(source))? else { return Ok(None) };
         check_length(groups * captures[0].len())?;
         let mut value = String::new();
         captures.expand(replacement, &mut value);

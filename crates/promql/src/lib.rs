@@ -15,12 +15,13 @@
 //!
 //! The reference is Prometheus 3 without feature flags. `tests/it/promqltest.rs` runs its test scripts.
 //!
-//! Invariant: the stack that a query takes is limited, whatever its text is. The [`Querier`] limits its memory and its
+//! Invariant: the stack that a query takes is limited, whatever its text is. A [`Budget`] limits its memory and its
 //! running time.
 
 mod aggregate;
 mod ast;
 mod binary;
+mod bounded_regex;
 mod cursor;
 mod data;
 mod evaluator;
@@ -34,8 +35,10 @@ mod statistics;
 
 use std::collections::BTreeSet;
 
+use aklight_common::budget::Budget;
 use aklight_common::labels::NAME;
 use ast::{Expr, TimeModifiers, ValueType};
+pub use bounded_regex::{BoundedRegex, RegexError};
 pub use data::{
     Annotations, DecodedChunk, Error, EvalSteps, LOOKBACK_MS, Querier, QueryResult, ResultSeries,
     Sample, SelectRequest, Series, SeriesChunks, SeriesVisitor,
@@ -52,17 +55,17 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 pub struct Query(Expr);
 
 impl Query {
-    /// Parses a query.
+    /// Parses a query. If it is to be evaluated, `budget` must be that of the [`Querier`].
     ///
     /// # Errors
     /// [`Error::Invalid`], with the position and the reason.
-    pub fn parse(text: &str) -> Result<Self, Error> {
+    pub fn parse(text: &str, budget: &Budget) -> Result<Self, Error> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(Error::Invalid(format!(
                 "a query must have at most {TEXT_BYTES_MAX} bytes"
             )));
         }
-        parser::parse(text).map(Self)
+        parser::parse(text, budget).map(Self)
     }
 
     /// Returns the matchers if the query is a single selector, such as `up{job="web"}`.
@@ -111,8 +114,10 @@ impl Query {
         querier: &dyn Querier,
         annotations: &mut Annotations,
     ) -> Result<QueryResult, Error> {
-        Evaluator { querier, query_steps: EvalSteps::new(ms, ms, 1)?.pinned_to(ms), annotations }
-            .instant(&self.0)
+        let query_steps = EvalSteps::new(ms, ms, 1)?.pinned_to(ms);
+        let result = Evaluator { querier, query_steps, annotations }.instant(&self.0)?;
+        querier.budget().check()?;
+        Ok(result)
     }
 
     /// Evaluates a range query. The series are sorted by their labels.
@@ -126,6 +131,7 @@ impl Query {
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
         let mut vector = Evaluator { querier, query_steps: steps, annotations }.range(&self.0)?;
+        querier.budget().check()?;
         vector.sort_by(|one, other| one.labels.cmp(&other.labels));
         Ok(vector)
     }

@@ -1,16 +1,14 @@
 //! A label matcher, such as `job=~"web.*"`. A missing label counts as an empty one.
 
+use std::collections::BTreeSet;
+
+use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
-use regex_lite::{Regex, RegexBuilder};
 
-/// The size limit of a compiled regular expression is this number of bytes plus `REGEX_GROWTH` times the length of its
-/// text. So a repetition such as `a{100000}` cannot make a short query expensive.
-const REGEX_BYTES_MIN: usize = 8 << 10;
-const REGEX_GROWTH: usize = 96;
+use crate::bounded_regex::{BoundedRegex, RegexError};
 
-/// The maximum number of capture groups in a regular expression. The limit saves memory, because matching stores the
-/// position of every group for every state of the compiled expression.
-const GROUPS_MAX: usize = 16;
+/// The memory of an alternative such as `b` in `a|b`, besides its text, in bytes.
+const ALTERNATIVE_BYTES: usize = 64;
 
 /// A label matcher.
 #[derive(Debug, Clone)]
@@ -25,21 +23,24 @@ pub struct Matcher {
 #[derive(Debug, Clone)]
 enum MatchKind {
     Equals(String),
-    Matches(Regex),
+    OneOf(BTreeSet<String>),
+    Matches(BoundedRegex),
 }
 
 impl Matcher {
     /// Creates a matcher. `operator` is `=`, `!=`, `=~` or `!~`.
-    pub(crate) fn new(name: &str, operator: &str, value: &str) -> Result<Self, String> {
-        // A regular expression without special characters becomes an equality test, which lets the querier read less.
-        // Grafana writes `=~` even for a single value.
-        let (is_negated, is_written_as_regex) =
-            (operator.starts_with('!'), operator.ends_with('~'));
-        let is_literal = !is_written_as_regex || regex_lite::escape(value) == value;
-        let kind = if is_literal {
-            MatchKind::Equals(value.to_owned())
+    pub(crate) fn new(
+        name: &str,
+        operator: &str,
+        value: &str,
+        budget: &Budget,
+    ) -> Result<Self, RegexError> {
+        let is_negated = operator.starts_with('!');
+        let is_written_as_regex = operator.ends_with('~');
+        let kind = if is_written_as_regex {
+            MatchKind::from_regex(value, budget)?
         } else {
-            MatchKind::Matches(compile_anchored(value)?)
+            MatchKind::Equals(value.to_owned())
         };
         Ok(Self { name: name.to_owned(), kind, is_negated, is_written_as_regex })
     }
@@ -58,12 +59,13 @@ impl Matcher {
         self.only_value().filter(|_| !self.is_written_as_regex)
     }
 
-    /// Whether the label may have this value.
+    /// Whether the label may have this value. The result is meaningless once the query's budget is exhausted.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
         let is_match = match &self.kind {
             MatchKind::Equals(expected) => expected == value,
-            MatchKind::Matches(regex) => regex.is_match(value),
+            MatchKind::OneOf(values) => values.contains(value),
+            MatchKind::Matches(regex) => regex.is_match(value) == Ok(true),
         };
         is_match != self.is_negated
     }
@@ -75,15 +77,36 @@ impl Matcher {
     }
 }
 
-/// Compiles a regular expression that must match a whole value.
-pub(crate) fn compile_anchored(text: &str) -> Result<Regex, String> {
-    let bytes_max = REGEX_BYTES_MIN + REGEX_GROWTH * text.len();
-    let regex = RegexBuilder::new(&format!("^(?s:{text})$")).size_limit(bytes_max).build();
-    let regex = regex.map_err(|error| format!("the regular expression is not valid: {error}"))?;
-    if regex.captures_len() > GROUPS_MAX + 1 {
-        return Err(format!(
-            "a regular expression must have at most {GROUPS_MAX} groups: write (?:…)"
-        ));
+impl MatchKind {
+    /// Grafana writes a variable as `(a|b)`, even if it has one value or thousands. An equality test lets the querier
+    /// read less, and a set is not subject to the size limit of regular expressions.
+    fn from_regex(text: &str, budget: &Budget) -> Result<Self, RegexError> {
+        budget.charge(ALTERNATIVE_BYTES * text.matches('|').count())?;
+        Ok(match literal_alternatives(text) {
+            Some(mut values) if values.len() == 1 => {
+                Self::Equals(values.pop_first().unwrap_or_default())
+            }
+            Some(values) => Self::OneOf(values),
+            None => Self::Matches(BoundedRegex::anchored(text, budget)?),
+        })
     }
-    Ok(regex)
+}
+
+/// Returns the texts that a regular expression matches, if it only lists them.
+fn literal_alternatives(text: &str) -> Option<BTreeSet<String>> {
+    let in_group = text.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
+    let mut characters = in_group.unwrap_or(text).chars();
+
+    let mut values = BTreeSet::new();
+    let mut value = String::new();
+    while let Some(character) = characters.next() {
+        match character {
+            '|' => _ = values.insert(std::mem::take(&mut value)),
+            '\\' => value.push(characters.next().filter(char::is_ascii_punctuation)?),
+            _ if ".+*?()[]{}^$".contains(character) => return None,
+            _ => value.push(character),
+        }
+    }
+    values.insert(value);
+    Some(values)
 }

@@ -1,5 +1,6 @@
 //! Builds the syntax tree of a query by precedence climbing, and checks its types.
 
+use aklight_common::budget::Budget;
 use aklight_common::labels::NAME;
 
 use crate::ast::{
@@ -16,8 +17,7 @@ use crate::statistics::Statistic;
 /// comparison, the longest query of Grafana's dashboard "Node Exporter Full" has fewer than 30.
 const OPERANDS_MAX: usize = 200;
 
-/// The maximum number of label matchers in a query. The limit bounds memory, because each matcher may compile to a
-/// regular expression of a megabyte.
+/// The maximum number of label matchers in a query. Each series may be tested with all of them.
 const MATCHERS_MAX: usize = 200;
 
 /// The maximum number of labels in a list such as `by (…)`. Each label of each series is compared with the whole list.
@@ -34,15 +34,17 @@ const POWER_PRECEDENCE: u8 = 6;
 
 struct Parser<'a> {
     text: &'a str,
+    budget: &'a Budget,
     tokens: Vec<(usize, Token<'a>)>,
     next: usize,
     operands: usize,
     matchers: usize,
 }
 
-pub fn parse(text: &str) -> Result<Expr, Error> {
+pub fn parse(text: &str, budget: &Budget) -> Result<Expr, Error> {
+    budget.charge(text.len() * size_of::<(usize, Token<'_>)>())?;
     let tokens = tokenize(text).map_err(|(pos, reason)| parse_error(text, pos, &reason))?;
-    let mut parser = Parser { text, tokens, next: 0, operands: 0, matchers: 0 };
+    let mut parser = Parser { text, budget, tokens, next: 0, operands: 0, matchers: 0 };
     let expr = parser.parse_expr(0)?;
     match parser.peek() {
         Token::End => Ok(expr),
@@ -307,7 +309,7 @@ impl<'a> Parser<'a> {
         if name.is_some() && matchers.iter().any(|matcher| matcher.name == NAME) {
             return self.fail(pos, "the name of the metric is given twice");
         }
-        matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name).ok()));
+        matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name, self.budget).ok()));
         if matchers.iter().all(|matcher| matcher.accepts("")) {
             return self.fail(pos, "a selector needs a name, or a label that must not be empty");
         }
@@ -325,15 +327,16 @@ impl<'a> Parser<'a> {
         let is_quoted = matches!(self.peek(), Token::Text(_));
         let name = self.parse_label()?;
         if is_quoted && (self.is_next(",") || self.is_next("}")) {
-            return Matcher::new(NAME, "=", &name).or_else(|reason| self.fail(self.next, &reason));
+            return Matcher::new(NAME, "=", &name, self.budget)
+                .or_else(|error| self.fail(self.next, &error.to_string()));
         }
         let Some(symbol) = ["=", "!=", "=~", "!~"].into_iter().find(|symbol| self.eat(symbol))
         else {
             return self.expected("=, !=, =~ or !~");
         };
         let Token::Text(value) = self.peek() else { return self.expected("a value in quotes") };
-        let matcher =
-            Matcher::new(&name, symbol, value).or_else(|reason| self.fail(self.next, &reason))?;
+        let matcher = Matcher::new(&name, symbol, value, self.budget)
+            .or_else(|error| self.fail(self.next, &error.to_string()))?;
         self.next += 1;
         Ok(matcher)
     }

@@ -35,9 +35,12 @@ const DISK_ERROR_FILE: &str = "disk_error";
 pub const STREAMS_FILE: &str = "streams.json";
 
 /// The file that a backup locks while it determines the ends of the logs. The broker writes no marker of a transaction
-/// meanwhile, because the backup could have it without the decision. The file is in the directory of the metadata's log,
-/// and exists from the first marker on.
+/// meanwhile, because the backup could have it without the decision, and moves no message between queues. The file is in
+/// the directory of the metadata's log, and exists from the first marker or move on.
 pub const BACKUP_LOCK_FILE: &str = "backup.lock";
+
+/// A file with the name of a partition's directory and this suffix says that an operator accepts the loss of its records.
+const LOST_SUFFIX: &str = ".lost";
 
 /// The directory of the metadata's log.
 pub const METADATA_DIR: &str = "metadata.log";
@@ -76,6 +79,22 @@ pub fn has_peers(disk: &dyn Disk, dir: &Path) -> bool {
     let bytes = read(disk, &dir.join(IDENTITY_FILE)).unwrap_or_default();
     serde_json::from_slice::<BrokerIdentity>(&bytes)
         .is_ok_and(|identity| !identity.peers.is_empty())
+}
+
+/// Sets [`BrokerIdentity::is_restored`] in a directory in which no broker runs. A file that cannot be decoded is left as it
+/// is, because no broker starts with it.
+///
+/// # Errors
+/// When the file cannot be written.
+pub fn set_restored(disk: &dyn Disk, dir: &Path, is_restored: bool) -> io::Result<()> {
+    let bytes = read(disk, &dir.join(IDENTITY_FILE)).unwrap_or_default();
+    let Ok(identity) = serde_json::from_slice(&bytes) else { return Ok(()) };
+    replace_file(
+        disk,
+        dir,
+        IDENTITY_FILE,
+        &[&serde_json::to_vec(&BrokerIdentity { is_restored, ..identity })?],
+    )
 }
 
 /// Checks that this release reads the format of the data directory `dir`. Call this before anything in it is written or
@@ -141,6 +160,12 @@ pub enum DataDirError {
         /// The id of this broker.
         broker: u64,
     },
+    /// The only copy of a partition is missing.
+    #[error("{0} is missing, and no other broker has its records: put the directory back, or restore a backup. To continue without these records, create the empty file {0}{LOST_SUFFIX}", dir.display())]
+    PartitionMissing {
+        /// The partition's directory.
+        dir: PathBuf,
+    },
     /// The broker was removed from its cluster, according to its `broker.json`.
     #[error(
         "broker {broker} was removed from cluster {cluster}, according to {}, and the id of a removed broker is never reused: add this broker under a new id (aklight cluster add NEW@HOST:7090), and start it with --node-id NEW and an empty --data-dir. If this broker was not removed (for example because the directory is an old copy of another cluster), delete \"is_removed\" from that file: the broker then checks with the other brokers again", file.display()
@@ -204,6 +229,10 @@ pub struct BrokerIdentity {
     /// be unable to check again at its next start: the brokers that reported the removal may no longer exist by then.
     #[serde(default)]
     pub is_removed: bool,
+    /// Whether the directory was restored from a backup of another one. Both have the same objects in the object store, so
+    /// this broker deletes none.
+    #[serde(default)]
+    pub is_restored: bool,
 }
 
 /// A broker's data directory, which is locked as long as this value exists.
@@ -248,6 +277,7 @@ impl DataDir {
             peers: Vec::new(),
             is_complete: false,
             is_removed: false,
+            is_restored: false,
         };
         let (identity, is_new) = match read(&*disk, &path) {
             Ok(bytes) => {
@@ -401,6 +431,44 @@ impl DataDir {
             return Err(DataDirError::LogMissing { dir: dir.to_owned(), broker: identity.broker });
         }
         Ok(())
+    }
+
+    /// Checks that the only copy of a partition still exists. If an operator has accepted its loss, `create` writes a
+    /// replacement to the directory that it is given. Returns whether that has happened.
+    ///
+    /// # Errors
+    /// When the directory existed before and is missing now, or the disk fails.
+    pub fn check_only_replica(
+        &self,
+        id: PartitionId,
+        create: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<bool, DataDirError> {
+        let dir = self.partition(id);
+        if !self.identity().is_complete || self.is_populated(&dir) {
+            return Ok(false);
+        }
+        let accepted = self.dir.join(format!("partition_{id}.log{LOST_SUFFIX}"));
+        if self.disk.open_read(&accepted).is_err() {
+            return Err(DataDirError::PartitionMissing { dir });
+        }
+
+        // A log that is written halfway would look like an empty partition.
+        let partial = self.dir.join(format!("partition_{id}.new"));
+        let replace = || {
+            for name in self.disk.list(&partial).unwrap_or_default() {
+                self.disk.remove(&partial.join(name))?;
+            }
+            create(&partial)?;
+            self.disk.rename(&partial, &dir)?;
+            self.disk.remove(&accepted)?;
+            self.disk.sync_dir(&self.dir)
+        };
+        let what = "a lost partition cannot be replaced";
+        replace().map(|()| true).map_err(|cause| DataDirError::Io {
+            dir: self.dir.clone(),
+            what,
+            cause,
+        })
     }
 
     /// Returns whether a directory inside this one contains files.

@@ -272,7 +272,7 @@ impl Node {
             timestamps,
             open_permits: Semaphore::new(GROUPS_AT_ONCE),
             shared_quota_bytes: Arc::new(i64::MAX.into()),
-            series: SharedSeriesState::new(stats.series.skipped_samples.clone()),
+            series: SharedSeriesState::new(stats.series.irregular_samples.clone()),
             commits: Arc::default(),
             actors: TaskTracker::new(),
             stop_actors: CancellationToken::new(),
@@ -424,7 +424,11 @@ impl NodeContext {
         };
         let (mut starting, ids) = (Vec::new(), streams.partitions());
         for id in ids.filter(|id| id.0 < count || is_saved(*id)) {
-            data_dir.check_log_exists(&data_dir.partition(id), !peers.others().is_empty())?;
+            if self.is_only_replica(streams.assignment(id)) {
+                self.check_only_replica(id)?;
+            } else {
+                data_dir.check_log_exists(&data_dir.partition(id), !peers.others().is_empty())?;
+            }
             let (opened, bootstrap) = match id.0 < count {
                 true => (
                     opened_logs.next(),
@@ -745,6 +749,7 @@ impl NodeContext {
                 }
             };
             let Some(log) = repaired else { continue };
+            log.share_reserve(self.series.unflushed_bytes.clone());
             let state_machine = Arc::new(PartitionStateMachine::new(PartitionContext {
                 id,
                 timestamps: self.timestamps.clone(),
@@ -867,6 +872,7 @@ impl NodeContext {
             partitions: partitions.clone(),
             shared: self.series.clone(),
             limiter: store.series_limiter.clone(),
+            authenticator: store.authenticator.clone(),
             config: self.config.series,
             events: events.clone(),
             stats: stats.clone(),
@@ -877,6 +883,7 @@ impl NodeContext {
                 partitions: partitions.clone(),
                 metadata: store.metadata.clone(),
                 storage,
+                is_restored: self.data_dir.identity().is_restored,
                 cluster: self.peers.cluster(),
                 local_series_retention: self.config.tiering.local_series_retention,
                 events: events.clone(),

@@ -1,6 +1,11 @@
 //! The broker's counters and gauges. Clones share their values.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
@@ -59,8 +64,57 @@ pub struct SeriesStats {
     pub corrupt_blocks: Gauge,
     /// Samples of OTLP and remote write that were refused.
     pub refused_samples: Counter,
-    /// Samples in stored records that are not valid.
-    pub skipped_samples: Counter,
+    /// Acknowledged samples that the history does not have as they were sent.
+    pub irregular_samples: IrregularSamples,
+}
+
+/// Why the history does not have an acknowledged sample as it was sent.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Irregularity {
+    /// Its series has another value at that time.
+    Conflict,
+    /// It is older than the retention.
+    Expired,
+    /// It is not valid.
+    Invalid,
+    /// It has the time of its arrival, because its own is not plausible.
+    ReplacedTime,
+}
+
+/// Counts samples by their topic, and by what has happened to them.
+#[derive(Debug, Clone, Default)]
+pub struct IrregularSamples {
+    counters: Family<[(&'static str, String); 2], Counter>,
+    /// The topics that have counters of their own.
+    topics: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl IrregularSamples {
+    /// Each counter becomes a series, so further topics are counted together.
+    const TOPICS_MAX: usize = 100;
+
+    pub(crate) fn add(&self, topic: &str, reason: Irregularity, count: u64) {
+        let reason = match reason {
+            Irregularity::Conflict => "conflict",
+            Irregularity::Expired => "expired",
+            Irregularity::Invalid => "invalid",
+            Irregularity::ReplacedTime => "replaced_time",
+        };
+        // One wrong clock affects all topics of a host.
+        let host = topic.strip_prefix("metrics/docker/").and_then(|rest| rest.split('/').next());
+        let mut source =
+            host.map_or_else(|| topic.to_owned(), |host| format!("metrics/docker/{host}/#"));
+
+        let mut topics = self.topics.lock();
+        if topics.len() < Self::TOPICS_MAX {
+            topics.insert(source.clone());
+        } else if !topics.contains(&source) {
+            "other topics".clone_into(&mut source);
+        }
+        self.counters
+            .get_or_create(&[("source", source), ("reason", reason.to_owned())])
+            .inc_by(count);
+    }
 }
 
 impl SeriesStats {
@@ -93,9 +147,9 @@ impl SeriesStats {
             self.refused_samples.clone(),
         );
         registry.register(
-            "skipped_samples",
-            "Samples in stored records that are not valid",
-            self.skipped_samples.clone(),
+            "irregular_samples",
+            "Acknowledged samples that the history does not have as they were sent",
+            self.irregular_samples.counters.clone(),
         );
     }
 }

@@ -42,6 +42,11 @@ impl TimestampGenerator {
         Self { clock, last_us: AtomicU64::new(0), cluster_offset_us: AtomicI64::new(NO_CORRECTION) }
     }
 
+    /// Returns the host's clock.
+    pub fn clock(&self) -> SharedClock {
+        self.clock.clone()
+    }
+
     /// Takes the timestamp of a stored record, and ensures that new timestamps come after it. A timestamp that is too
     /// far in the future has no lasting effect (see [`Self::now_us`]).
     pub fn observe(&self, stored_us: u64) {

@@ -3,20 +3,22 @@
 
 pub mod audit;
 mod job_owner;
+mod producer_order;
 mod rerouting;
 mod routing;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_auth::{AUDIT_TOPIC, Acl, AuthError, Principal};
+use aklight_auth::{AUDIT_TOPIC, Acl, AuthError, Permission, Principal};
 use aklight_common::limits::RECORD_BYTES_MAX;
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_common::queue::{QueueName, TOPIC_PREFIX, WORKERS_PREFIX};
-use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
+use aklight_common::record::{ProducerSequence, Record, RecordBatch, RecordBatchBuilder};
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId, boxed};
 use aklight_queue::{SendOptions, size};
+use producer_order::ProducerOrder;
 use routing::RecordRouter;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -25,23 +27,22 @@ use crate::error::StoreError;
 use crate::partition::retained::{RETAIN_HEADER, retained_bytes};
 use crate::partition::series::{is_sample_topic, may_have_samples};
 use crate::partition::{
-    AppendOutcome, AppendResult, PRODUCE_TIMEOUT, PendingBatch, ProduceError, newest_retained,
+    AppendOutcome, AppendResult, FirstFailure, MOVE_PRODUCER_PREFIX, PRODUCE_TIMEOUT, PendingBatch,
+    ProduceError, newest_retained,
 };
 use crate::quotas;
 use crate::store::{Store, permits};
 
 /// How long a client waits for a record or an acknowledgement to become durable. This is a little longer than the
 /// partitions' own timeout, so that the client gets the partition's more precise error message.
-pub const APPEND_TIMEOUT: Duration = PRODUCE_TIMEOUT.saturating_add(Duration::from_secs(1));
+pub const APPEND_TIMEOUT: Duration = PRODUCE_TIMEOUT.saturating_add(TIMEOUT_MARGIN);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 // A batch has space for other records beside the largest one.
 const _: () = assert!(RECORD_BYTES_MAX + (4 << 20) <= aklight_log::BODY_BYTES_MAX);
 
 /// The maximum size in bytes of a record that only the permission `work` allows. A worker's report has at most 2 KiB.
 const WORKER_REPORT_BYTES_MAX: u32 = 4 << 10;
-
-/// Brokers use producer ids with this prefix when they move messages between queues. Clients may not use such ids.
-pub const MOVE_PRODUCER_PREFIX: &str = "$queue.";
 
 /// A batch that was passed to a partition and may not be stored yet.
 pub struct AppendHandle {
@@ -53,18 +54,13 @@ pub struct AppendHandle {
 }
 
 impl AppendHandle {
-    fn new(
-        partition: PartitionId,
-        receiver: oneshot::Receiver<Result<AppendResult, ProduceError>>,
-    ) -> Self {
-        Self { partition, receiver, deadline: Instant::now() + APPEND_TIMEOUT }
-    }
-
     /// Returns the handle of a batch that was not stored.
-    fn refused(partition: PartitionId, reason: &str) -> Self {
+    fn refused(partition: PartitionId, reason: &str, order: Option<&FirstFailure>) -> Self {
+        let error = ProduceError::NotStored(reason.to_owned());
+        order.inspect(|order| order.set(&error));
         let (sender, receiver) = oneshot::channel();
-        let _ = sender.send(Err(ProduceError::NotStored(reason.to_owned())));
-        Self::new(partition, receiver)
+        let _ = sender.send(Err(error));
+        Self { partition, receiver, deadline: Instant::now() + APPEND_TIMEOUT }
     }
 
     /// Returns where the records are stored, in the order in which they were added, or `None` while that is not known.
@@ -102,6 +98,8 @@ pub struct BatchWriter {
     // The principal's ACL. It is looked up once for the records that arrive together.
     acl: Acl,
     router: RecordRouter,
+    timeout: Duration,
+    order: Option<ProducerOrder>,
     // The partitions that have had records, in the order of their ids.
     batches: Vec<OpenBatch>,
     // How much of the quota for retained records is left, in bytes. It is cached until `submit`.
@@ -133,6 +131,8 @@ struct OpenBatch {
     size_hint: usize,
     body: RecordBatchBuilder,
     sequenced: u32,
+    first_sequence: u64,
+    last_sequence: u64,
     has_messages: bool,
     has_samples: bool,
     dedup_ids: u64,
@@ -150,6 +150,8 @@ impl BatchWriter {
             principal,
             is_series_checked: false,
             acl: Acl::UNLIMITED,
+            timeout: PRODUCE_TIMEOUT,
+            order: None,
             batches: Vec::new(),
             retained_bytes_left: None,
             move_deadline: None,
@@ -180,6 +182,20 @@ impl BatchWriter {
         }
     }
 
+    /// Sets how long the records may wait for their partitions, if the client has a timeout of its own.
+    #[must_use]
+    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Makes the writer refuse the records with sequence numbers that follow a refused one, until the producer repeats.
+    #[must_use]
+    pub fn with_producer_order(mut self) -> Self {
+        self.order = Some(ProducerOrder::default());
+        self
+    }
+
     /// Sets how many bytes of records are about to be added, so that memory is reserved only once.
     pub fn reserve(&mut self, bytes: usize) {
         self.expected_bytes = bytes;
@@ -193,13 +209,48 @@ impl BatchWriter {
     /// full, or has a header that queues do not allow.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
+        if let (Some(order), Some(sequence)) = (&mut self.order, record.sequence) {
+            order.check(record.topic, sequence.sequence)?;
+        }
+        self.add_by_key(record).inspect_err(|error| {
+            if let (Some(order), Some(sequence)) = (&mut self.order, record.sequence) {
+                order.refuse(record.topic, sequence.sequence, error);
+            }
+        })
+    }
+
+    #[inline]
+    fn add_by_key(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         if record.topic.starts_with('$') && record.topic.starts_with(TOPIC_PREFIX) {
             return self.add_message(record);
         }
         self.refresh_router();
         let partition = self.router.by_key(&self.store.partitions, record)?;
+        self.check_key(partition, record, None)?;
         self.add_to_batch(partition, record)?;
         Ok(partition)
+    }
+
+    /// Checks that a record does not split its key between partitions. `chosen` is set if the client has chosen one.
+    #[inline]
+    fn check_key(
+        &mut self,
+        partition: PartitionId,
+        record: &Record<'_>,
+        chosen: Option<PartitionId>,
+    ) -> Result<(), StoreError> {
+        if !self.store.partitions.is_default(partition)
+            && let Some(stream) = self.router.streams.for_partition(partition)
+            && let Some(mut implied) = stream.implied_routing(record.key, chosen)
+        {
+            let stream = stream.clone();
+            self.authorize(record)?;
+            // Whoever writes only some topics of a stream must leave the others a hash that they can use.
+            implied.is_final |=
+                !stream.topics.iter().all(|claim| self.acl.has(Permission::Write, claim));
+            self.router.add_routing(&stream, &implied)?;
+        }
+        Ok(())
     }
 
     /// Whether [`Self::add`] would refuse a record with a sequence number for now, because the stream of its topic is being
@@ -272,6 +323,7 @@ impl BatchWriter {
         }
         self.refresh_router();
         self.router.check(partition, record.topic)?;
+        self.check_key(partition, record, Some(partition))?;
         self.add_to_batch(partition, record).map(|()| partition)
     }
 
@@ -420,9 +472,6 @@ impl BatchWriter {
         }
         let has_samples =
             may_have_samples(record.payload) && is_sample_topic(record.topic.as_bytes());
-        if has_samples {
-            self.check_series(record)?;
-        }
         let index = self.batch_index(partition);
         if self.batches[index].body.is_empty() {
             self.begin_batch(index)?;
@@ -430,9 +479,19 @@ impl BatchWriter {
         if self.batches[index].new_topics.is_some() {
             self.check_new_topic(index, record.topic)?;
         }
+        // This check is the last, because it keeps a reservation.
+        if has_samples {
+            self.check_series(partition, record)?;
+        }
         let batch = &mut self.batches[index];
         batch.has_samples |= has_samples;
-        batch.sequenced += u32::from(record.sequence.is_some());
+        if let Some(ProducerSequence { sequence, .. }) = record.sequence {
+            if batch.sequenced == 0 {
+                batch.first_sequence = sequence;
+            }
+            batch.last_sequence = sequence;
+            batch.sequenced += 1;
+        }
         let time_us = match self.last_us {
             Some(last_us) => last_us + 1,
             None => self.store.timestamps.next_us(self.store.timestamps.now_us()),
@@ -492,9 +551,9 @@ impl BatchWriter {
         Ok(())
     }
 
-    /// Refuses a record whose new series exceed a limit. An alert is never refused for that reason.
+    /// Reserves the new series of a record, and refuses samples that the history cannot take. An alert is never refused.
     #[inline(never)]
-    fn check_series(&self, record: &Record<'_>) -> Result<(), StoreError> {
+    fn check_series(&self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
         let Self { store, principal: Some(principal), is_series_checked: false, .. } = self else {
             return Ok(());
         };
@@ -502,8 +561,7 @@ impl BatchWriter {
             return Ok(());
         }
         let record = Record { time_us: store.timestamps.now_us(), ..*record };
-        let partitions = || store.partitions.related(self.router.streams.for_topic(record.topic));
-        store.series_limiter.check_record(principal, &record, partitions)
+        store.series_limiter.admit_record(principal, &record, &store.partitions, partition)
     }
 
     /// Skips the check of the series limits, because the caller has reserved the new series.
@@ -597,7 +655,12 @@ impl BatchWriter {
         (self.queue, self.retained_bytes_left) = (None, None);
         self.batches
             .retain(|batch| !batch.body.is_empty() || store.partitions.is_default(batch.partition));
-        let deadline = Instant::now() + PRODUCE_TIMEOUT;
+        let deadline = Instant::now() + self.timeout;
+        let unroutable = if self.router.has_new_routings() {
+            self.router.commit_routings(store).await
+        } else {
+            Vec::new()
+        };
         let mut appends = Vec::new();
         for batch in self.batches.iter_mut().filter(|batch| !batch.body.is_empty()) {
             let next = OpenBatch {
@@ -609,6 +672,8 @@ impl BatchWriter {
                 partition: id,
                 body,
                 sequenced,
+                first_sequence,
+                last_sequence,
                 has_messages,
                 has_samples,
                 dedup_ids,
@@ -616,6 +681,20 @@ impl BatchWriter {
             } = std::mem::replace(batch, next);
             let body = body.finish();
             inspect(&body);
+            let order = match &mut self.order {
+                Some(order) if sequenced > 0 => {
+                    Some(order.next_batch(id, first_sequence, last_sequence))
+                }
+                _ => None,
+            };
+            if unroutable.contains(&id) {
+                appends.push(AppendHandle::refused(
+                    id,
+                    "the partitioner of the stream cannot be recorded",
+                    order.as_ref(),
+                ));
+                continue;
+            }
             let is_fenced = self.router.streams.range_of(id).is_some_and(|range| range.is_fenced());
             let partition = match store.partitions.get(id).filter(|_| is_fenced) {
                 None => Box::pin(timeout_at(deadline, store.partitions.wait_until_writable(id)))
@@ -625,8 +704,11 @@ impl BatchWriter {
                 open => open,
             };
             let Some(partition) = partition else {
-                appends
-                    .push(AppendHandle::refused(id, "the stream is being created, or was deleted"));
+                appends.push(AppendHandle::refused(
+                    id,
+                    "the stream is being created, or was deleted",
+                    order.as_ref(),
+                ));
                 continue;
             };
             if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account)
@@ -644,7 +726,11 @@ impl BatchWriter {
                 && local.series().is_lagging()
                 && Box::pin(timeout_at(deadline, local.series().wait_for_capacity())).await.is_err()
             {
-                appends.push(AppendHandle::refused(id, "the series store lags behind the log"));
+                appends.push(AppendHandle::refused(
+                    id,
+                    "the series store lags behind the log",
+                    order.as_ref(),
+                ));
                 continue;
             }
             let Ok(permit) = timeout_at(deadline, acquire_memory(store, body.bytes.len())).await
@@ -652,18 +738,26 @@ impl BatchWriter {
                 appends.push(AppendHandle::refused(
                     id,
                     "earlier records use all memory that is reserved for records",
+                    order.as_ref(),
                 ));
                 continue;
             };
             let (pending, receiver) = PendingBatch::new(body, sequenced, permit);
             let pending = pending
                 .with_messages(has_messages)
+                .with_timeout(self.timeout)
+                .with_order(order.clone())
                 .with_streams_version(self.router.streams.version());
             appends.push(match partition.submit(pending).await {
-                Ok(()) => AppendHandle::new(id, receiver),
+                Ok(()) => AppendHandle {
+                    partition: id,
+                    receiver,
+                    deadline: Instant::now() + self.timeout + TIMEOUT_MARGIN,
+                },
                 Err(_) => AppendHandle::refused(
                     id,
                     "the broker is shutting down, or the stream was deleted",
+                    order.as_ref(),
                 ),
             });
         }
@@ -689,7 +783,7 @@ fn authorize_record(principal: &Principal, record: &Record<'_>) -> Result<(), St
 }
 
 /// Like `may_write`, but also limits the size of a worker's report.
-pub fn may_write_record(acl: &Acl, record: &Record<'_>) -> bool {
+fn may_write_record(acl: &Acl, record: &Record<'_>) -> bool {
     acl.can_write(record.topic.as_bytes())
         || size(record) <= WORKER_REPORT_BYTES_MAX && may_write(acl, record.topic)
 }
@@ -761,8 +855,6 @@ async fn acquire_memory(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::record::ProducerSequence;
-
     use super::*;
 
     #[test]

@@ -1,14 +1,17 @@
 //! Merges blocks of one day. Longer chunks compress better, and a query then reads one index.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
 
-use crate::block::{Block, BlockDir, BlockWriter};
+use crate::block::{Block, BlockDir, BlockMeta, BlockWriter};
 use crate::select::{SelectedSeries, SeriesPart};
-use crate::{DAY_MS, TsdbError};
+use crate::tsdb::ConflictCounts;
+use crate::{DAY_MS, TOPIC, TsdbError};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -22,14 +25,17 @@ const GROWTH_DIVISOR: u64 = 100;
 /// A day that is not complete may have this many blocks, which is more than the regular flushes write.
 const BLOCKS_MAX: usize = 16;
 
-/// A series with more samples in a day is merged an hour at a time, to limit the memory.
-const SAMPLES_AT_ONCE: usize = 1 << 20;
+/// A series is merged in pieces that take about this much memory, in bytes.
+const WINDOW_BYTES: usize = 16 << 20;
 
 const TEMPORARY_NAME: &str = "compaction.new";
 
 /// Consecutive blocks of one day that are to be merged. A store runs one compaction at a time.
 pub struct Compaction {
+    /// The topics whose series are left out. At least one series must remain.
+    pub removed_topics: BTreeSet<String>,
     pub(crate) dir: Arc<BlockDir>,
+    pub(crate) conflicts: Arc<ConflictCounts>,
     pub(crate) inputs: Vec<Arc<Block>>,
 }
 
@@ -74,6 +80,20 @@ impl Compaction {
         self.inputs.iter().map(|block| block.meta.bytes).sum()
     }
 
+    /// Describes the first input.
+    #[must_use]
+    pub fn first_input(&self) -> BlockMeta {
+        self.inputs[0].meta
+    }
+
+    /// Returns about how many bytes of the first input each topic takes. It reads the block's index.
+    ///
+    /// # Errors
+    /// When the block cannot be read.
+    pub fn bytes_by_topic(&self) -> Result<BTreeMap<String, u64>, TsdbError> {
+        self.inputs[0].bytes_by_topic()
+    }
+
     /// Writes the merged block under a temporary name. The store can be used meanwhile.
     ///
     /// # Errors
@@ -107,13 +127,17 @@ impl Compaction {
                     *next = read(input, id + 1)?;
                 }
             }
-            let period_ms = if series.chunks(&day)?.sample_count() > SAMPLES_AT_ONCE {
-                HOUR_MS
-            } else {
-                DAY_MS
-            };
-            for from_ms in day.clone().step_by(period_ms as usize) {
-                let samples = series.samples(&(from_ms..=from_ms + period_ms - 1))?;
+            if self.removed_topics.contains(series.labels.get(TOPIC)) {
+                continue;
+            }
+            let mut rest = day.clone();
+            while !rest.is_empty() {
+                check_cancelled(is_cancelled)?;
+                let end_ms = series.window_end(&rest, WINDOW_BYTES)?;
+                let samples =
+                    series.samples_within(&(*rest.start()..=end_ms), &Budget::unlimited())?;
+                rest = end_ms + 1..=*day.end();
+                self.conflicts.add(series.labels.encoded(), samples.conflicts.len());
                 writer.add_samples(&samples, 0..samples.times.len())?;
             }
             writer.finish_series(series.labels.encoded())?;

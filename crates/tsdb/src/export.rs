@@ -152,10 +152,10 @@ impl SeriesSet {
     pub fn import(&mut self, exported: &[u8]) -> Result<(), TsdbError> {
         let mut reader = VarintReader::new(exported);
         let frames = Arc::<[u8]>::from(reader.bytes().ok_or_else(invalid)?);
-        self.bytes += frames.len();
+        self.budget.charge(frames.len())?;
         while !reader.is_empty() {
             let (labels, chunks, head) = read_series(&mut reader).ok_or_else(invalid)?;
-            self.bytes += size_of_val(&chunks[..]);
+            self.budget.charge(size_of_val(&chunks[..]))?;
             if !chunks.is_empty() || head.count == 0 {
                 self.add(
                     labels,

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
-use std::ops::Bound;
+use std::iter::Sum;
+use std::ops::{AddAssign, Bound, SubAssign};
 use std::sync::Arc;
 
 use aklight_common::labels::{self, Labels};
@@ -15,9 +16,9 @@ use hashbrown::HashTable;
 
 use crate::block::BlockMeta;
 use crate::head_chunk::HeadChunk;
-use crate::index::{CandidateSeries, LabelMatcher};
+use crate::samples::{SampleValue, Samples};
 use crate::select::SelectRange;
-use crate::{TOPIC, TsdbError};
+use crate::{DAY_MS, TOPIC};
 
 /// A series is active for this many minutes after a sample has arrived.
 const ACTIVE_MINUTES: u32 = 60;
@@ -27,6 +28,80 @@ const CHUNK_SAMPLES_MAX: u32 = 2048;
 
 /// The memory of a series besides its labels and its samples, in bytes.
 const SERIES_OVERHEAD_BYTES: usize = size_of::<HeadSeries>() + 100;
+
+/// The size of a series' entry in a block besides its labels, and the least disk space that a block takes, in bytes.
+const ENTRY_BYTES: usize = 64;
+const FILE_BYTES_MIN: usize = 4096;
+
+/// The number of chunks in which an earlier sample with the same time is searched. Samples in random order make all chunks
+/// overlap. The flush finds the other conflicts.
+const SEARCHED_CHUNKS_MAX: usize = 2;
+
+/// A number of series, and the memory that counts against their quota.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct SeriesSize {
+    /// The number of series.
+    pub count: usize,
+    /// Their memory in bytes.
+    pub bytes: usize,
+}
+
+impl SeriesSize {
+    /// What a series with usual labels counts, in bytes. It includes two hours of samples.
+    pub const BYTES_MIN: usize = 1024;
+
+    /// Returns the size of one series. In the worst case, it shares no entry of the index with another series.
+    #[must_use]
+    pub fn of(encoded_labels: &str) -> Self {
+        const LABEL_OVERHEAD_BYTES: usize = 64;
+        let bytes = 2 * encoded_labels.len()
+            + LABEL_OVERHEAD_BYTES * labels::decode(encoded_labels).count();
+        Self { count: 1, bytes: bytes.max(Self::BYTES_MIN) }
+    }
+}
+
+impl AddAssign for SeriesSize {
+    fn add_assign(&mut self, other: Self) {
+        self.count += other.count;
+        self.bytes += other.bytes;
+    }
+}
+
+impl SubAssign for SeriesSize {
+    fn sub_assign(&mut self, other: Self) {
+        self.count = self.count.saturating_sub(other.count);
+        self.bytes = self.bytes.saturating_sub(other.bytes);
+    }
+}
+
+impl Sum for SeriesSize {
+    fn sum<I: Iterator<Item = Self>>(sizes: I) -> Self {
+        let mut total = Self::default();
+        sizes.for_each(|size| total += size);
+        total
+    }
+}
+
+/// A key of the index.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IndexKey {
+    pub name: Box<str>,
+    pub value: Box<str>,
+}
+
+impl IndexKey {
+    pub fn new(name: &str, value: &str) -> Self {
+        Self { name: name.into(), value: value.into() }
+    }
+}
+
+/// The size of samples that are not in a block yet, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct UnflushedSize {
+    pub memory_bytes: usize,
+    /// The disk space that their blocks need, if nothing can be compressed.
+    pub disk_bytes: usize,
+}
 
 pub struct HeadSeries {
     pub labels: Labels,
@@ -43,17 +118,22 @@ pub struct HeadSeries {
 #[derive(Default)]
 pub struct Head {
     /// The id of a series is its index.
-    series: Vec<HeadSeries>,
+    pub series: Vec<HeadSeries>,
+    /// Rises whenever the ids change.
+    pub generation: u64,
     ids: HashTable<u32>,
     hasher: RandomState,
-    postings: BTreeMap<Box<str>, BTreeMap<Box<str>, Vec<u32>>>,
-    pub active_by_topic: HashMap<Box<str>, usize>,
-    pub active: usize,
+    postings: BTreeMap<IndexKey, Vec<u32>>,
+    pub active_by_topic: HashMap<Box<str>, SeriesSize>,
+    pub active: SeriesSize,
     /// No sample after this time belongs to a series that is not active, or is after `newest_ms` of its series.
     pub untracked_until_ms: i64,
-    /// The number of samples, and the memory in bytes, that were added since the last flush began.
+    /// The samples that were added since the last flush began: their number, their days and their size.
     pub new_samples: usize,
-    pub new_bytes: usize,
+    new_days: foldhash::HashSet<i64>,
+    pub new: UnflushedSize,
+    /// The size of the earlier samples, until a flush has succeeded.
+    pub frozen: UnflushedSize,
 }
 
 const fn minute(ms: i64) -> u32 {
@@ -73,6 +153,25 @@ impl HeadSeries {
         let open = Some(&self.open).filter(|chunk| is_needed(chunk));
         let open = open.map(|chunk| newest(chunk).unwrap_or_else(|| Arc::new(chunk.clone())));
         closed.map(move |chunk| newest(chunk).unwrap_or_else(|| chunk.clone())).chain(open)
+    }
+
+    fn all_chunks(&self) -> impl Iterator<Item = &HeadChunk> {
+        self.closed.iter().map(Arc::as_ref).chain([&self.open]).filter(|chunk| chunk.count > 0)
+    }
+
+    /// Whether the series is found to have another value at this time. See [`SEARCHED_CHUNKS_MAX`].
+    #[cold]
+    pub fn has_conflict(&self, ms: i64, value: SampleValue<'_>) -> bool {
+        let chunks = self.all_chunks().filter(|chunk| (chunk.min_ms..=chunk.max_ms).contains(&ms));
+        let differs = chunks.take(SEARCHED_CHUNKS_MAX).find_map(|chunk| {
+            if chunk.max_ms == ms {
+                return Some(chunk.newest() != value);
+            }
+            let mut samples = Samples::default();
+            chunk.decode(&mut samples);
+            samples.value_at(ms).map(|stored| stored != value)
+        });
+        differs == Some(true)
     }
 
     fn close_chunk(&mut self) {
@@ -98,7 +197,7 @@ impl Head {
     }
 
     pub fn has_label(&self, name: &str, value: &str) -> bool {
-        self.postings.get(name).is_some_and(|values| values.contains_key(value))
+        self.postings.contains_key(&IndexKey::new(name, value))
     }
 
     #[cold]
@@ -116,41 +215,54 @@ impl Head {
         });
         ids.insert_unique(hash, id, |id| hasher.hash_one(series[*id as usize].labels.encoded()));
         for (name, value) in labels::decode(encoded) {
-            match postings.get_mut(name).and_then(|values| values.get_mut(value)) {
-                Some(ids) => ids.push(id),
-                None => {
-                    drop(postings.entry(name.into()).or_default().insert(value.into(), vec![id]))
-                }
-            }
+            postings.entry(IndexKey::new(name, value)).or_default().push(id);
         }
-        self.new_bytes += SERIES_OVERHEAD_BYTES + encoded.len();
+        self.new.memory_bytes += SERIES_OVERHEAD_BYTES + encoded.len();
         id
     }
 
-    /// Adds a sample that has arrived at `now_ms`. `push` writes it to a chunk, and returns the memory that it has taken
-    /// outside the chunk.
+    /// Adds a sample that has arrived at `now_ms`. Returns false if the newest sample has this time and another value.
     #[inline]
-    pub fn append(
-        &mut self,
-        encoded: &str,
-        ms: i64,
-        now_ms: i64,
-        push: impl FnOnce(&mut HeadChunk) -> usize,
-    ) {
+    pub fn append(&mut self, encoded: &str, ms: i64, now_ms: i64, value: SampleValue<'_>) -> bool {
         let hash = self.hasher.hash_one(encoded);
         let id = self.id(hash, encoded).unwrap_or_else(|| self.insert(hash, encoded));
         let series = &mut self.series[id as usize];
         if std::mem::replace(&mut series.seen_minute, minute(now_ms)) == 0 {
-            self.active += 1;
-            *self.active_by_topic.entry(labels::value(encoded, TOPIC).into()).or_default() += 1;
+            let size = SeriesSize::of(encoded);
+            self.active += size;
+            *self.active_by_topic.entry(labels::value(encoded, TOPIC).into()).or_default() += size;
         }
+        // Searching for older samples would slow down every backfill. The flush finds those conflicts.
+        if series.open.count > 0 && ms == series.open.max_ms && series.open.newest() != value {
+            return false;
+        }
+
+        let day = ms.div_euclid(DAY_MS);
+        if series.open.count == 0 || series.open.previous_ms.div_euclid(DAY_MS) != day {
+            // The block of each day has the labels in its table of series and in its postings.
+            self.new.disk_bytes += ENTRY_BYTES + 2 * encoded.len();
+            self.new.disk_bytes += FILE_BYTES_MIN * usize::from(self.new_days.insert(day));
+            // A chunk of the head stores a repeated object once, but each block has a copy.
+            if let SampleValue::Object(object) = value {
+                self.new.disk_bytes += object.len();
+            }
+        }
+
         let length = series.open.len();
-        self.new_bytes += push(&mut series.open) + series.open.len() - length;
+        let mut bytes = 0;
+        match value {
+            SampleValue::Number(bits) => series.open.push(ms, f64::from_bits(bits)),
+            SampleValue::Object(object) => bytes = series.open.push_object(ms, object),
+        }
+        bytes += series.open.len() - length;
+        self.new.memory_bytes += bytes;
+        self.new.disk_bytes += bytes;
         self.new_samples += 1;
         series.newest_ms = series.newest_ms.max(ms);
         if series.open.count >= CHUNK_SAMPLES_MAX {
             series.close_chunk();
         }
+        true
     }
 
     /// Records that blocks have samples which were not appended to this head.
@@ -165,18 +277,25 @@ impl Head {
             series.is_active() && series.seen_minute.abs_diff(minute(now_ms)) > ACTIVE_MINUTES
         };
         for series in self.series.iter_mut().filter(is_expired) {
-            (series.seen_minute, self.active) = (0, self.active - 1);
+            let size = SeriesSize::of(series.labels.encoded());
+            series.seen_minute = 0;
+            self.active -= size;
             self.untracked_until_ms = self.untracked_until_ms.max(series.newest_ms);
-            if let Some(count) = self.active_by_topic.get_mut(series.labels.get(TOPIC)) {
-                *count -= 1;
+            if let Some(active) = self.active_by_topic.get_mut(series.labels.get(TOPIC)) {
+                *active -= size;
             }
         }
-        self.active_by_topic.retain(|_, count| *count > 0);
+        self.active_by_topic.retain(|_, active| active.count > 0);
     }
 
     /// Begins a flush. Returns all samples, which stay readable until [`Self::remove_frozen`].
     pub fn freeze(&mut self) -> Vec<(Labels, Vec<Arc<HeadChunk>>)> {
-        (self.new_samples, self.new_bytes) = (0, 0);
+        let new = std::mem::take(&mut self.new);
+        self.frozen.memory_bytes += new.memory_bytes;
+        self.frozen.disk_bytes += new.disk_bytes;
+        self.new_samples = 0;
+        self.new_days.clear();
+
         let freeze = |series: &mut HeadSeries| {
             series.close_chunk();
             series.frozen = series.closed.len() as u32;
@@ -187,6 +306,7 @@ impl Head {
 
     /// Ends a flush. Removes its samples, and the series that are no longer needed.
     pub fn remove_frozen(&mut self) {
+        self.frozen = UnflushedSize::default();
         let (mut new_ids, mut count) = (Vec::with_capacity(self.series.len()), 0);
         self.series.retain_mut(|series| {
             series.closed = series.closed.split_off(std::mem::take(&mut series.frozen) as usize);
@@ -202,65 +322,22 @@ impl Head {
         let renumber = |id: &mut u32| new_ids[*id as usize].map(|new| *id = new).is_some();
         self.series.shrink_to(2 * self.series.len());
         self.ids.retain(renumber);
-        self.postings.retain(|_, values| {
-            values.retain(|_, ids| {
-                ids.retain_mut(renumber);
-                !ids.is_empty()
-            });
-            !values.is_empty()
+        self.postings.retain(|_, ids| {
+            ids.retain_mut(renumber);
+            !ids.is_empty()
         });
+        self.generation += 1;
     }
 
-    pub fn select(
-        &self,
-        matchers: &[LabelMatcher<'_>],
-        mut visit: impl FnMut(&HeadSeries) -> Result<(), TsdbError>,
-    ) -> Result<(), TsdbError> {
-        let candidates =
-            CandidateSeries::find(matchers, self.series.len() as u32, |matcher, out| {
-                let values = self.postings.get(matcher.name).into_iter();
-                for (value, ids) in values.flat_map(|it| {
-                    it.range::<str, _>((Bound::Included(matcher.prefix), Bound::Unbounded))
-                }) {
-                    out.extend_from_slice(if matcher.accepts(value) { ids } else { &[] });
-                    if !matcher.may_accept_after(value) {
-                        break;
-                    }
-                }
-                Ok(())
-            })?;
-        let series = candidates.ids.iter().map(|id| &self.series[*id as usize]);
-        series.filter(|series| candidates.matches(series.labels.encoded())).try_for_each(&mut visit)
+    /// Returns the entries of the index from a key on.
+    pub fn postings(&self, from: Bound<&IndexKey>) -> impl Iterator<Item = (&IndexKey, &Vec<u32>)> {
+        self.postings.range((from, Bound::Unbounded))
     }
 
-    /// Passes the values of a label to `visit`, or the names of all labels if there is no `name`. Only series that have
-    /// samples in `range` count.
-    pub fn label_texts(
-        &self,
-        name: Option<&str>,
-        range: &SelectRange,
-        visit: &mut dyn FnMut(&str),
-    ) {
-        let has_samples = |ids: &Vec<u32>| {
-            let chunks = ids.iter().map(|id| &self.series[*id as usize]);
-            let mut chunks =
-                chunks.flat_map(|it| it.closed.iter().map(Arc::as_ref).chain([&it.open]));
-            chunks.any(|chunk| chunk.count > 0 && range.overlaps(chunk.min_ms, chunk.max_ms))
-        };
-        match name {
-            Some(name) => self
-                .postings
-                .get(name)
-                .into_iter()
-                .flatten()
-                .filter(|it| has_samples(it.1))
-                .for_each(|it| visit(it.0)),
-            None => self
-                .postings
-                .iter()
-                .filter(|it| it.1.values().any(has_samples))
-                .for_each(|it| visit(it.0)),
-        }
+    /// Whether one of these series has a chunk in a range.
+    pub fn has_samples(&self, ids: &[u32], range: &SelectRange) -> bool {
+        let mut chunks = ids.iter().flat_map(|id| self.series[*id as usize].all_chunks());
+        chunks.any(|chunk| range.overlaps(chunk.min_ms, chunk.max_ms))
     }
 
     /// Returns the first and the last day of each chunk.
@@ -269,7 +346,7 @@ impl Head {
             self.series.iter().flat_map(|it| it.closed.iter().map(Arc::as_ref).chain([&it.open]));
         chunks
             .filter(|chunk| chunk.count > 0)
-            .map(|chunk| [chunk.min_ms, chunk.max_ms].map(|ms| ms.div_euclid(crate::DAY_MS)).into())
+            .map(|chunk| [chunk.min_ms, chunk.max_ms].map(|ms| ms.div_euclid(DAY_MS)).into())
             .collect()
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use aklight_common::varint::{VarintReader, put_signed};
 
-use crate::samples::Samples;
+use crate::samples::{SampleValue, Samples};
 
 const INTERVAL_CHANGED: u8 = 0x80;
 
@@ -38,7 +38,7 @@ pub struct HeadChunk {
     pub max_ms: i64,
     /// The first value that was appended for `max_ms`.
     newest: f64,
-    previous_ms: i64,
+    pub previous_ms: i64,
     interval_ms: i64,
     previous_bits: u64,
 }
@@ -93,11 +93,27 @@ impl HeadChunk {
         self.bytes.len()
     }
 
+    /// Returns the memory that a clone allocates, in bytes. It shares the objects.
+    pub fn copy_bytes(&self) -> usize {
+        self.len() + self.objects.as_ref().map_or(0, |objects| size_of_val(&objects[..]))
+    }
+
+    /// Returns the value at `max_ms`.
+    pub fn newest(&self) -> SampleValue<'_> {
+        match &self.objects {
+            Some(objects) => SampleValue::Object(&objects[self.newest as usize]),
+            None => SampleValue::Number(self.newest.to_bits()),
+        }
+    }
+
     /// Returns a chunk with only the newest sample.
     pub fn only_newest(&self) -> Self {
         let mut chunk = Self::default();
         match &self.objects {
-            Some(objects) => drop(chunk.push_object(self.max_ms, &objects[self.newest as usize])),
+            Some(objects) => {
+                chunk.objects = Some(Box::new(vec![objects[self.newest as usize].clone()]));
+                chunk.push(self.max_ms, 0.0);
+            }
             None => chunk.push(self.max_ms, self.newest),
         }
         chunk

@@ -1,6 +1,7 @@
 //! Finds series by their labels. The head and each block have an inverted index, which maps a label's name and value to
 //! its *postings*: the ordered ids of the series that have the label.
 
+use aklight_common::budget::Budget;
 use aklight_common::labels;
 
 use crate::TsdbError;
@@ -17,13 +18,16 @@ pub struct LabelMatcher<'a> {
     pub prefix: &'a str,
     /// A further test of the whole value.
     pub predicate: Option<&'a dyn Fn(&str) -> bool>,
+    /// Whether it selects what the reader may read. It is then applied first, and the other predicates see only the values
+    /// of those series. So the time that they take says nothing about other series.
+    pub is_permission: bool,
 }
 
 impl<'a> LabelMatcher<'a> {
     /// Returns a matcher for one value.
     #[must_use]
     pub const fn equals(name: &'a str, value: &'a str) -> Self {
-        Self { name, prefix: value, predicate: None }
+        Self { name, prefix: value, predicate: None, is_permission: false }
     }
 
     /// Returns a matcher for the values that begin with `prefix` and satisfy `predicate`.
@@ -33,7 +37,7 @@ impl<'a> LabelMatcher<'a> {
         prefix: &'a str,
         predicate: &'a dyn Fn(&str) -> bool,
     ) -> Self {
-        Self { name, prefix, predicate: Some(predicate) }
+        Self { name, prefix, predicate: Some(predicate), is_permission: false }
     }
 
     /// Whether a label with this value matches.
@@ -50,6 +54,15 @@ impl<'a> LabelMatcher<'a> {
     }
 }
 
+/// Gets a value of a label and its postings. Returns whether the scan continues with the next value.
+pub type PostingsVisitor<'a> = &'a mut dyn FnMut(&str, &[u32]) -> bool;
+
+/// Returns the ids that two ordered lists share.
+fn intersection<'a>(one: &'a [u32], other: &'a [u32]) -> impl Iterator<Item = &'a u32> {
+    let [shorter, longer] = if one.len() < other.len() { [one, other] } else { [other, one] };
+    shorter.iter().filter(|id| longer.binary_search(id).is_ok())
+}
+
 /// The series that may match, and the matchers that they must still be tested with.
 pub struct CandidateSeries<'a> {
     pub ids: Vec<u32>,
@@ -57,29 +70,43 @@ pub struct CandidateSeries<'a> {
 }
 
 impl<'a> CandidateSeries<'a> {
-    /// Searches an index of `count` series. `postings` appends the ids of the series that have a label which a matcher
-    /// accepts.
+    /// Searches an index of `count` series. `scan` visits the values of a matcher's label that the matcher may accept.
     pub fn find(
         matchers: &[LabelMatcher<'a>],
         count: u32,
-        mut postings: impl FnMut(&LabelMatcher<'_>, &mut Vec<u32>) -> Result<(), TsdbError>,
+        budget: &Budget,
+        mut scan: impl FnMut(&LabelMatcher<'_>, PostingsVisitor<'_>) -> Result<(), TsdbError>,
     ) -> Result<Self, TsdbError> {
-        let (mut ids, mut untested, mut matchers) =
-            (None::<Vec<u32>>, Vec::new(), matchers.to_vec());
-        matchers.sort_by_key(|matcher| (matcher.predicate.is_some(), matcher.name != labels::NAME));
+        let mut matchers = matchers.to_vec();
+        matchers.sort_by_key(|matcher| {
+            (!matcher.is_permission, matcher.predicate.is_some(), matcher.name != labels::NAME)
+        });
+
+        let mut ids = None::<Vec<u32>>;
+        let mut untested = Vec::new();
         for matcher in matchers {
             let limit = if matcher.predicate.is_some() { FEW_CANDIDATES } else { 1 };
-            if matcher.accepts("") || ids.as_ref().is_some_and(|ids| ids.len() <= limit) {
+            let accepts_missing = !matcher.is_permission && matcher.accepts("");
+            if accepts_missing || ids.as_ref().is_some_and(|ids| ids.len() <= limit) {
                 untested.push(matcher);
                 continue;
             }
+
             let mut found = Vec::new();
-            postings(&matcher, &mut found)?;
+            scan(&matcher, &mut |value, postings| {
+                let start = found.len();
+                match &ids {
+                    Some(ids) => found.extend(intersection(ids, postings)),
+                    None => found.extend(postings.iter().take_while(|id| **id < count)),
+                }
+                if found.len() > start && !matcher.accepts(value) {
+                    found.truncate(start);
+                }
+                matcher.may_accept_after(value) && budget.check().is_ok()
+            })?;
+            budget.check()?;
             found.sort_unstable();
-            match &mut ids {
-                Some(ids) => ids.retain(|id| found.binary_search(id).is_ok()),
-                None => ids = Some(found),
-            }
+            ids = Some(found);
         }
         Ok(Self { ids: ids.unwrap_or_else(|| (0..count).collect()), untested })
     }

@@ -10,7 +10,8 @@
 //!
 //! A series is identified by its labels, and holds either numbers or *objects*, which are byte strings. A sample is
 //! identified by its series and its time, and may be of any age. Of two samples with the same time, the one that was
-//! appended first is read. So appending a sample again, or merging overlapping blocks, changes nothing.
+//! appended first is read. So appending a sample again, or merging overlapping blocks, changes nothing. Samples with another
+//! value are counted when they are dropped ([`Tsdb::take_conflicts`]).
 //!
 //! Invariant: a read returns every sample in its range, or an error. The crate is synchronous, has no clock, and reaches
 //! files only through [`aklight_log::Disk`].
@@ -31,9 +32,10 @@ use std::io;
 pub use block::{BLOCK_SUFFIX, BlockCache, BlockMeta};
 pub use compaction::{CompactedBlock, Compaction};
 pub use export::SeriesExporter;
+pub use head::SeriesSize;
 pub use index::LabelMatcher;
-pub use samples::Samples;
-pub use select::{SelectRange, SelectedSeries, SeriesChunks, SeriesSet};
+pub use samples::{SampleValue, Samples};
+pub use select::{DECODED_BYTES_MAX, SelectRange, SelectedSeries, SeriesChunks, SeriesSet};
 pub use tsdb::{Appender, Manifest, Tsdb, TsdbStats};
 
 /// The label that holds the topic of a series. Active series are counted by it.
@@ -48,9 +50,9 @@ pub enum TsdbError {
     /// The file of this block is missing or corrupt. [`Tsdb::corrupt_blocks`] lists it from now on.
     #[error("the samples of {} cannot be read, because the file {} is missing or corrupt", .0.date(), .0.file_name())]
     Corrupt(BlockMeta),
-    /// The selected series take more memory than the [`SeriesSet`] allows.
-    #[error("too many series match: name a metric, or more labels")]
-    TooManySeries,
+    /// A selection has exhausted the budget of its [`SeriesSet`].
+    #[error(transparent)]
+    Budget(#[from] aklight_common::budget::BudgetError),
     /// The disk has failed or is full, or the caller has cancelled the work. A later attempt may succeed.
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -12,9 +12,34 @@ pub struct Samples {
     pub values: Vec<f64>,
     /// The objects. It is empty if the series holds numbers.
     pub objects: Vec<Arc<[u8]>>,
+    /// The times of the samples that were dropped, because an earlier one has that time and another value.
+    pub conflicts: Vec<i64>,
+}
+
+/// The value of one sample. Two values are equal if they are stored alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum SampleValue<'a> {
+    /// The bits of a number.
+    Number(u64),
+    /// An object.
+    Object(&'a [u8]),
 }
 
 impl Samples {
+    fn resolve(&self, value: f64) -> SampleValue<'_> {
+        if self.objects.is_empty() {
+            SampleValue::Number(value.to_bits())
+        } else {
+            SampleValue::Object(self.object(value))
+        }
+    }
+
+    /// Returns the value of the first sample that has a time.
+    #[must_use]
+    pub fn value_at(&self, ms: i64) -> Option<SampleValue<'_>> {
+        self.iter().find(|(time, _)| *time == ms).map(|(_, value)| self.resolve(value))
+    }
+
     /// Returns the time and the value of each sample.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (i64, f64)> + Clone {
         self.times.iter().copied().zip(self.values.iter().copied())
@@ -31,6 +56,7 @@ impl Samples {
         self.times.clear();
         self.values.clear();
         self.objects.clear();
+        self.conflicts.clear();
     }
 
     /// Adds the objects of the samples from index `start` on, whose values count from the first of them.
@@ -49,7 +75,12 @@ impl Samples {
         }
         let mut samples: Vec<_> = self.iter().collect();
         samples.sort_by_key(|sample| sample.0);
-        samples.dedup_by_key(|sample| sample.0);
+        samples.dedup_by(|(ms, value), (first_ms, first_value)| {
+            if ms == first_ms && self.resolve(*value) != self.resolve(*first_value) {
+                self.conflicts.push(*ms);
+            }
+            ms == first_ms
+        });
         (self.times, self.values) = samples.into_iter().unzip();
     }
 
@@ -61,5 +92,6 @@ impl Samples {
         self.values.truncate(end);
         self.times.drain(..start);
         self.values.drain(..start);
+        self.conflicts.retain(|ms| range.contains(ms));
     }
 }

@@ -6,6 +6,7 @@
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use aklight_common::budget::{Budget, BudgetError};
 use aklight_common::labels::Labels;
 use aklight_common::sample::ChunkInfo;
 use foldhash::HashMap;
@@ -15,6 +16,9 @@ use crate::export::ImportedChunks;
 use crate::head_chunk::HeadChunk;
 use crate::samples::Samples;
 use crate::{DAY_MS, TsdbError};
+
+/// The most memory that a read may decode at once, in bytes. A block can hold hundreds of times its own size.
+pub const DECODED_BYTES_MAX: usize = 128 << 20;
 
 /// The samples that are needed of each series.
 #[derive(Debug, Clone)]
@@ -59,21 +63,20 @@ pub struct SeriesSet {
     pub(crate) range: SelectRange,
     series: Vec<SelectedSeries>,
     indexes: HashMap<Labels, usize>,
-    pub(crate) bytes: usize,
-    bytes_max: usize,
+    pub(crate) budget: Budget,
 }
 
 impl SeriesSet {
-    /// Creates an empty set, which may take `bytes_max` of memory.
+    /// Creates an empty set, whose memory and whose selections use a budget.
     #[must_use]
-    pub fn new(range: SelectRange, bytes_max: usize) -> Self {
-        Self { range, series: Vec::new(), indexes: HashMap::default(), bytes: 0, bytes_max }
+    pub fn new(range: SelectRange, budget: Budget) -> Self {
+        Self { range, series: Vec::new(), indexes: HashMap::default(), budget }
     }
 
     pub(crate) fn add(&mut self, labels: &str, part: SeriesPart) -> Result<(), TsdbError> {
-        self.bytes += 2 * size_of::<SeriesPart>();
+        let mut bytes = 2 * size_of::<SeriesPart>();
         if let SeriesPart::Head(chunk) = &part {
-            self.bytes += size_of::<HeadChunk>() + chunk.len();
+            bytes += size_of::<HeadChunk>() + chunk.copy_bytes();
         }
         match self.indexes.get(labels) {
             Some(index) => {
@@ -84,25 +87,20 @@ impl SeriesSet {
                     && block.meta.max_ms <= *self.range.times.end()
                 {
                     let is_earlier = |part: &mut SeriesPart| matches!(part, SeriesPart::Block(it, _) if it.meta.max_ms < block.meta.min_ms);
-                    self.bytes -=
-                        parts.extract_if(.., is_earlier).count() * 2 * size_of::<SeriesPart>();
+                    if parts.extract_if(.., is_earlier).count() > 0 {
+                        bytes = 0;
+                    }
                 }
                 parts.push(part);
             }
             None => {
                 let labels = Labels::from_encoded(labels);
-                self.bytes += 2 * size_of::<SelectedSeries>() + labels.encoded().len();
+                bytes += 2 * size_of::<SelectedSeries>() + labels.encoded().len();
                 self.indexes.insert(labels.clone(), self.series.len());
                 self.series.push(SelectedSeries { labels, parts: vec![part] });
             }
         }
-        if self.bytes > self.bytes_max { Err(TsdbError::TooManySeries) } else { Ok(()) }
-    }
-
-    /// Returns about how much memory the set takes, in bytes.
-    #[must_use]
-    pub const fn bytes(&self) -> usize {
-        self.bytes
+        Ok(self.budget.charge(bytes)?)
     }
 
     /// Returns the series, in no particular order.
@@ -117,6 +115,19 @@ enum ChunkSource<'a> {
     Imported(&'a ImportedChunks, ChunkMeta),
     /// A range of the decoded samples of the head.
     Head(Range<usize>),
+}
+
+impl ChunkSource<'_> {
+    /// Returns the memory that decoding takes, in bytes. The objects of the head are shared.
+    fn decoded_bytes(&self) -> usize {
+        const SAMPLE_BYTES: usize = size_of::<i64>() + size_of::<f64>();
+        match self {
+            Self::Block(_, chunk) | Self::Imported(_, chunk) => {
+                chunk.count * SAMPLE_BYTES + chunk.objects_bytes()
+            }
+            Self::Head(indexes) => indexes.len() * SAMPLE_BYTES,
+        }
+    }
 }
 
 /// The samples of a series, in chunks that are ordered by time and do not overlap.
@@ -235,12 +246,50 @@ impl SelectedSeries {
     /// Returns all samples in a range, ordered by time.
     ///
     /// # Errors
-    /// When a block cannot be read.
+    /// When a block cannot be read, or the samples exceed [`DECODED_BYTES_MAX`].
     pub fn samples(&self, range: &RangeInclusive<i64>) -> Result<Samples, TsdbError> {
-        let (chunks, mut samples) = (self.chunks(range)?, Samples::default());
-        chunks.append(0..chunks.sources.len(), &mut samples)?;
+        self.samples_within(range, &Budget::from_bytes(DECODED_BYTES_MAX))
+    }
+
+    /// Like [`Self::samples`], and charges them to a budget.
+    ///
+    /// # Errors
+    /// When a block cannot be read, or the budget is exhausted.
+    pub fn samples_within(
+        &self,
+        range: &RangeInclusive<i64>,
+        budget: &Budget,
+    ) -> Result<Samples, TsdbError> {
+        let chunks = self.chunks(range)?;
+        let all = 0..chunks.sources.len();
+        budget.charge(chunks.decoded_bytes(all.clone()))?;
+
+        let mut samples = Samples::default();
+        chunks.append(all, &mut samples)?;
         samples.retain(range);
         Ok(samples)
+    }
+
+    /// Returns the last time of the longest beginning of a range whose samples take about `bytes_max` of memory. The chunks
+    /// that have the first time of the range do not count.
+    ///
+    /// # Errors
+    /// When a block cannot be read.
+    pub fn window_end(
+        &self,
+        range: &RangeInclusive<i64>,
+        bytes_max: usize,
+    ) -> Result<i64, TsdbError> {
+        let mut bytes = 0;
+        for (_, info, source) in self.chunks(range)?.sources {
+            if info.first_ms > *range.start() {
+                bytes += source.decoded_bytes();
+            }
+            if bytes > bytes_max {
+                return Ok(info.first_ms - 1);
+            }
+        }
+        Ok(*range.end())
     }
 
     /// Returns the last sample in a range, if there is one.
@@ -275,23 +324,19 @@ impl SeriesChunks<'_> {
     /// Replaces the content of `out` by the samples of a chunk.
     ///
     /// # Errors
-    /// When a block cannot be read.
+    /// When a block cannot be read, or the samples exceed [`DECODED_BYTES_MAX`].
     pub fn decode(&self, index: usize, out: &mut Samples) -> Result<(), TsdbError> {
+        let sources =
+            index.checked_sub(1).map_or(0, |previous| self.ends[previous])..self.ends[index];
+        if self.decoded_bytes(sources.clone()) > DECODED_BYTES_MAX {
+            return Err(BudgetError::Memory(DECODED_BYTES_MAX).into());
+        }
         out.clear();
-        self.append(
-            index.checked_sub(1).map_or(0, |previous| self.ends[previous])..self.ends[index],
-            out,
-        )
+        self.append(sources, out)
     }
 
-    /// Returns an upper bound for the number of samples.
-    #[must_use]
-    pub fn sample_count(&self) -> usize {
-        let count = |(.., source): &(_, _, ChunkSource<'_>)| match source {
-            ChunkSource::Block(_, chunk) | ChunkSource::Imported(_, chunk) => chunk.count,
-            ChunkSource::Head(indexes) => indexes.len(),
-        };
-        self.sources.iter().map(count).sum()
+    fn decoded_bytes(&self, sources: Range<usize>) -> usize {
+        self.sources[sources].iter().map(|(.., source)| source.decoded_bytes()).sum()
     }
 
     fn append(&self, sources: Range<usize>, out: &mut Samples) -> Result<(), TsdbError> {

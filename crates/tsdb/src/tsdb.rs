@@ -7,25 +7,26 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use aklight_common::labels::Labels;
+use aklight_common::budget::Budget;
+use aklight_common::labels::{self, Labels};
 use aklight_log::disk::remove_if_exists;
 use aklight_log::{Disk, DiskFile};
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::block::{BLOCK_SUFFIX, Block, BlockCache, BlockDir, BlockMeta, BlockWriter, ChunkMeta};
 use crate::compaction::{CompactedBlock, Compaction, check_cancelled, due_blocks};
-use crate::head::Head;
+use crate::head::{Head, IndexKey, SeriesSize};
 use crate::head_chunk::HeadChunk;
-use crate::index::LabelMatcher;
-use crate::samples::Samples;
+use crate::index::{CandidateSeries, LabelMatcher};
+use crate::samples::{SampleValue, Samples};
 use crate::select::{SelectRange, SelectedSeries, SeriesPart, SeriesSet, days};
-use crate::{DAY_MS, TsdbError};
+use crate::{DAY_MS, TOPIC, TsdbError};
 
 /// The head is flushed when its oldest sample arrived this long ago. That limits what a start must append again.
 const FLUSH_INTERVAL_MS: i64 = 2 * 3_600_000;
@@ -41,6 +42,22 @@ const FLUSH_BYTES: usize = 512 << 20;
 /// A flush writes the blocks of this many days in one pass over the head. Each takes a file and some buffers.
 const DAYS_AT_ONCE: i64 = 8;
 
+/// A query copies this many entries of the head at a time, and tests them after it has released the lock.
+const PAGE_ENTRIES: usize = 512;
+
+/// The number of samples that were dropped because their series has another value at that time, by topic.
+#[derive(Default)]
+pub(crate) struct ConflictCounts(Mutex<BTreeMap<String, u64>>);
+
+impl ConflictCounts {
+    pub(crate) fn add(&self, encoded_labels: &str, count: usize) {
+        if count > 0 {
+            let topic = labels::value(encoded_labels, TOPIC);
+            *self.0.lock().entry(topic.to_owned()).or_default() += count as u64;
+        }
+    }
+}
+
 const FLUSH_SUFFIX: &str = ".flush";
 
 /// What a start needs besides the log.
@@ -55,8 +72,12 @@ pub struct Manifest {
 /// The size of a store.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TsdbStats {
-    /// The number of series that have had a sample within an hour.
-    pub active_series: usize,
+    /// The series that have had a sample within an hour.
+    pub active_series: SeriesSize,
+    /// The memory of the samples that are not in blocks yet, in bytes.
+    pub unflushed_memory_bytes: u64,
+    /// The disk space that a flush may need, in bytes.
+    pub unflushed_disk_bytes: u64,
     /// The number of blocks.
     pub blocks: usize,
     /// The size of all blocks.
@@ -91,28 +112,45 @@ struct TsdbState {
 pub struct Tsdb {
     dir: Arc<BlockDir>,
     state: RwLock<TsdbState>,
+    conflicts: Arc<ConflictCounts>,
 }
 
 /// Appends the samples of consecutive records. Queries wait until it is dropped, so they see whole records.
 pub struct Appender<'a> {
     state: RwLockWriteGuard<'a, TsdbState>,
     record: UnflushedRecord,
+    conflicts: &'a ConflictCounts,
+}
+
+/// The places that may have samples of one series.
+struct SeriesLookup {
+    blocks: Vec<Arc<Block>>,
+    chunks: Vec<Arc<HeadChunk>>,
+}
+
+impl SeriesLookup {
+    /// Searches the blocks, which reads files and needs no lock.
+    fn find(self, encoded: &str) -> Result<SelectedSeries, TsdbError> {
+        let mut parts = Vec::new();
+        for block in self.blocks {
+            parts.extend(block.find(encoded)?.map(|id| SeriesPart::Block(block, id)));
+        }
+        parts.extend(self.chunks.into_iter().map(SeriesPart::Head));
+        Ok(SelectedSeries { labels: Labels::default(), parts })
+    }
 }
 
 impl TsdbState {
-    fn series(&self, encoded: &str, range: &SelectRange) -> Result<SelectedSeries, TsdbError> {
-        let mut parts = Vec::new();
-        for block in self.blocks_in(range) {
-            parts.extend(block.find(encoded)?.map(|id| SeriesPart::Block(block.clone(), id)));
-        }
-        parts.extend(
-            self.head
+    fn lookup(&self, encoded: &str, range: &SelectRange) -> SeriesLookup {
+        SeriesLookup {
+            blocks: self.blocks_in(range).cloned().collect(),
+            chunks: self
+                .head
                 .get(encoded)
                 .into_iter()
-                .flat_map(|it| it.chunks(range))
-                .map(SeriesPart::Head),
-        );
-        Ok(SelectedSeries { labels: Labels::default(), parts })
+                .flat_map(|series| series.chunks(range))
+                .collect(),
+        }
     }
 
     fn blocks_in(&self, range: &SelectRange) -> impl Iterator<Item = &Arc<Block>> {
@@ -157,24 +195,23 @@ impl Appender<'_> {
     }
 
     #[inline]
-    fn push(&mut self, labels: &str, ms: i64, push: impl FnOnce(&mut HeadChunk) -> usize) {
+    fn push(&mut self, labels: &str, ms: i64, value: SampleValue<'_>) {
         let state = &mut *self.state;
         state.first_unflushed.get_or_insert(self.record);
         state.first_unfrozen.get_or_insert(self.record);
-        state.head.append(labels, ms, self.record.time_ms, push);
+        if !state.head.append(labels, ms, self.record.time_ms, value) {
+            self.conflicts.add(labels, 1);
+        }
     }
 
     /// Appends a number to the series with these [encoded](aklight_common::labels) labels.
     pub fn append(&mut self, labels: &str, ms: i64, value: f64) {
-        self.push(labels, ms, |chunk| {
-            chunk.push(ms, value);
-            0
-        });
+        self.push(labels, ms, SampleValue::Number(value.to_bits()));
     }
 
     /// Appends an object. The caller makes sure that a series holds only numbers or only objects.
     pub fn append_object(&mut self, labels: &str, ms: i64, object: &[u8]) {
-        self.push(labels, ms, |chunk| chunk.push_object(ms, object));
+        self.push(labels, ms, SampleValue::Object(object));
     }
 
     /// Like [`Tsdb::samples`].
@@ -182,18 +219,18 @@ impl Appender<'_> {
     /// # Errors
     /// When a block cannot be read.
     pub fn samples(&self, labels: &str, times: RangeInclusive<i64>) -> Result<Samples, TsdbError> {
-        self.state.series(labels, &times.clone().into())?.samples(&times)
+        self.state.lookup(labels, &times.clone().into()).find(labels)?.samples(&times)
     }
 
-    /// Returns the last sample of a series, if it is not before `from_ms`.
+    /// Returns the last sample of a series in a range.
     ///
     /// # Errors
     /// When a block cannot be read.
-    pub fn last(&self, labels: &str, from_ms: i64) -> Result<Samples, TsdbError> {
-        let from_ms =
-            self.state.head.get(labels).map_or(from_ms, |series| series.newest_ms.max(from_ms));
-        let range = SelectRange { times: from_ms..=i64::MAX, is_last_only: true };
-        self.state.series(labels, &range)?.last(&range.times)
+    pub fn last(&self, labels: &str, times: RangeInclusive<i64>) -> Result<Samples, TsdbError> {
+        let newest_ms = self.state.head.get(labels).map(|series| series.newest_ms);
+        let from_ms = newest_ms.filter(|ms| times.contains(ms)).unwrap_or(*times.start());
+        let range = SelectRange { times: from_ms..=*times.end(), is_last_only: true };
+        self.state.lookup(labels, &range).find(labels)?.last(&range.times)
     }
 }
 
@@ -204,6 +241,7 @@ impl Tsdb {
         Self {
             dir: Arc::new(BlockDir { disk, path, cache, open_remote: None }),
             state: RwLock::default(),
+            conflicts: Arc::default(),
         }
     }
 
@@ -235,7 +273,9 @@ impl Tsdb {
     pub fn restore(&self, manifest: &Manifest) {
         let mut state = self.state.write();
         state.set_blocks(manifest.blocks.iter().map(|meta| Block::new(&self.dir, *meta)).collect());
+        let generation = state.head.generation + 1;
         (state.head, state.first_unflushed, state.first_unfrozen) = Default::default();
+        state.head.generation = generation;
         state.head.add_untracked(&manifest.blocks);
         state.next_offset = manifest.next_offset;
         state.may_have_unused_files |= !manifest.blocks.is_empty();
@@ -243,14 +283,14 @@ impl Tsdb {
 
     /// Returns the manifest. The files that it names are synced.
     pub fn manifest(&self) -> Manifest {
-        let state = self.state.read();
+        let state = self.read_briefly();
         let next_offset = state.first_unflushed.map_or(state.next_offset, |record| record.offset);
         Manifest { next_offset, blocks: state.blocks.iter().map(|block| block.meta).collect() }
     }
 
     /// Returns the size of the store.
     pub fn stats(&self) -> TsdbStats {
-        let state = self.state.read();
+        let state = self.read_briefly();
         let sum = |field: fn(&BlockMeta) -> u64| {
             state.blocks.iter().map(|block| field(&block.meta)).sum()
         };
@@ -263,6 +303,9 @@ impl Tsdb {
                 .map(|it| it.meta.bytes)
                 .sum(),
             active_series: state.head.active,
+            unflushed_memory_bytes: (state.head.new.memory_bytes + state.head.frozen.memory_bytes)
+                as u64,
+            unflushed_disk_bytes: (state.head.new.disk_bytes + state.head.frozen.disk_bytes) as u64,
             blocks: state.blocks.len(),
             block_bytes,
             block_samples,
@@ -271,24 +314,26 @@ impl Tsdb {
 
     /// Returns the offset of the next record that the store needs.
     pub fn next_offset(&self) -> u64 {
-        self.state.read().next_offset
+        self.read_briefly().next_offset
     }
 
     /// Locks the store for appending.
     pub fn appender(&self) -> Appender<'_> {
-        Appender { state: self.state.write(), record: UnflushedRecord { offset: 0, time_ms: 0 } }
+        Appender {
+            state: self.state.write(),
+            record: UnflushedRecord { offset: 0, time_ms: 0 },
+            conflicts: &self.conflicts,
+        }
     }
 
-    /// Returns the number of active series in each of these topics together.
-    pub fn active_series<'a>(&self, topics: impl Iterator<Item = &'a str>) -> usize {
-        let state = self.state.read();
-        topics.filter_map(|topic| state.head.active_by_topic.get(topic)).sum()
+    /// Returns the active series of a topic.
+    pub fn active_series(&self, topic: &str) -> SeriesSize {
+        self.read_briefly().head.active_by_topic.get(topic).copied().unwrap_or_default()
     }
 
     /// Returns the highest time of a series in the head, if the series is active.
     pub fn newest_ms(&self, labels: &str) -> Option<i64> {
-        self.state
-            .read()
+        self.read_briefly()
             .head
             .get(labels)
             .filter(|series| series.is_active())
@@ -298,12 +343,12 @@ impl Tsdb {
     /// Returns a time up to which a series may have samples that [`Self::newest_ms`] does not account for. They were
     /// written before a restart, or before the series was inactive, or they came from another replica.
     pub fn untracked_until_ms(&self) -> i64 {
-        self.state.read().head.untracked_until_ms
+        self.read_briefly().head.untracked_until_ms
     }
 
     /// Whether a series in the head has this label.
     pub fn head_has_label(&self, name: &str, value: &str) -> bool {
-        self.state.read().head.has_label(name, value)
+        self.read_briefly().head.has_label(name, value)
     }
 
     /// Stops counting the series that have had no sample in the hour before `now_ms`.
@@ -316,34 +361,87 @@ impl Tsdb {
     /// # Errors
     /// When a block cannot be read.
     pub fn samples(&self, labels: &str, times: RangeInclusive<i64>) -> Result<Samples, TsdbError> {
-        let series = self.state.read().series(labels, &times.clone().into())?;
-        series.samples(&times)
+        let lookup = self.state.read().lookup(labels, &times.clone().into());
+        lookup.find(labels)?.samples(&times)
+    }
+
+    /// Whether the head is found to have another value for a series at a time. The search is short, and may miss one among
+    /// thousands of unordered samples.
+    pub fn head_has_conflict(&self, labels: &str, ms: i64, value: SampleValue<'_>) -> bool {
+        self.read_briefly().head.get(labels).is_some_and(|series| series.has_conflict(ms, value))
+    }
+
+    /// If blocks on the local disk cover a time, returns a function that reads their sample of a series.
+    pub fn local_blocks_at(
+        &self,
+        ms: i64,
+    ) -> Option<impl FnOnce(&str) -> Result<Samples, TsdbError> + use<>> {
+        let range = (ms..=ms).into();
+        let blocks: Vec<_> = self
+            .read_briefly()
+            .blocks_in(&range)
+            .filter(|block| !block.meta.is_remote)
+            .cloned()
+            .collect();
+        if blocks.is_empty() {
+            return None;
+        }
+        let lookup = SeriesLookup { blocks, chunks: Vec::new() };
+        Some(move |labels: &str| lookup.find(labels)?.samples(&range.times))
+    }
+
+    /// Returns how many samples of each topic were dropped since the last call, because their series has another value at
+    /// that time. Some are found only by a flush or a compaction.
+    pub fn take_conflicts(&self) -> BTreeMap<String, u64> {
+        std::mem::take(&mut self.conflicts.0.lock())
+    }
+
+    /// Locks the state for a lookup. Unlike `read`, it does not queue behind an appender that waits for a query.
+    fn read_briefly(&self) -> RwLockReadGuard<'_, TsdbState> {
+        self.state.read_recursive()
     }
 
     /// Adds the series that satisfy all matchers and have a chunk in the range of `set`.
     ///
     /// # Errors
-    /// When a block cannot be read, the set is full, or `is_cancelled` returns true.
+    /// When a block cannot be read, or the budget of the set is exhausted.
     pub fn select(
         &self,
         matchers: &[LabelMatcher<'_>],
         set: &mut SeriesSet,
-        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<(), TsdbError> {
-        let (range, state) = (set.range.clone(), self.state.read());
-        let blocks: Vec<_> = state.blocks_in(&range).cloned().collect();
-        state.head.select(matchers, |series| {
-            check_cancelled(is_cancelled)?;
-            series
-                .chunks(&range)
-                .try_for_each(|chunk| set.add(series.labels.encoded(), SeriesPart::Head(chunk)))
-        })?;
-        drop(state);
+        let range = set.range.clone();
+        let budget = set.budget.clone();
+
+        // The chunks and the blocks are taken together, so that a flush moves no sample between them.
+        let mut chunks = Vec::new();
+        let blocks: Vec<_> = loop {
+            let generation = self.read_briefly().head.generation;
+            let ids = self.match_head(matchers, &budget)?;
+            let state = self.state.read();
+            if state.head.generation != generation {
+                continue;
+            }
+            let mut bytes = 0;
+            for series in ids.iter().map(|id| &state.head.series[*id as usize]) {
+                for chunk in series.chunks(&range) {
+                    bytes += size_of::<HeadChunk>() + chunk.copy_bytes();
+                    chunks.push((series.labels.clone(), chunk));
+                }
+                if bytes > budget.bytes_left() {
+                    budget.charge(bytes)?;
+                }
+            }
+            break state.blocks_in(&range).cloned().collect();
+        };
+
+        for (labels, chunk) in chunks {
+            set.add(labels.encoded(), SeriesPart::Head(chunk))?;
+        }
         for block in blocks {
             let is_within =
                 [block.meta.min_ms, block.meta.max_ms].iter().all(|ms| range.times.contains(ms));
-            block.select(matchers, |id, labels, chunks| {
-                check_cancelled(is_cancelled)?;
+            block.select(matchers, &budget, |id, labels, chunks| {
                 // An error is reported when the series is read.
                 let overlaps = |chunk: Result<ChunkMeta, _>| {
                     chunk.ok().is_none_or(|it| range.overlaps(it.info.first_ms, it.info.last_ms))
@@ -354,7 +452,65 @@ impl Tsdb {
                 }
             })?;
         }
-        Ok(())
+        Ok(budget.check()?)
+    }
+
+    /// Returns the ids of the head's series that satisfy all matchers. No predicate runs under the lock, so the result is
+    /// valid only if the head's generation has not changed meanwhile.
+    fn match_head(
+        &self,
+        matchers: &[LabelMatcher<'_>],
+        budget: &Budget,
+    ) -> Result<Vec<u32>, TsdbError> {
+        let count = self.read_briefly().head.series.len() as u32;
+        let candidates = CandidateSeries::find(matchers, count, budget, |matcher, visit| {
+            let is_needed = |key: &IndexKey| {
+                *key.name == *matcher.name
+                    && (*key.value == *matcher.prefix || matcher.may_accept_after(&key.value))
+            };
+            let from = IndexKey::new(matcher.name, matcher.prefix);
+            let mut entries = self.head_postings(from, is_needed, |_, ids| ids.to_vec());
+            entries.all(|(key, ids)| visit(&key.value, &ids));
+            Ok(())
+        })?;
+
+        let mut matching = Vec::new();
+        for ids in candidates.ids.chunks(PAGE_ENTRIES) {
+            let state = self.state.read();
+            let series = ids.iter().map_while(|id| state.head.series.get(*id as usize));
+            let page: Vec<_> = series.map(|series| series.labels.clone()).collect();
+            drop(state);
+
+            for (id, labels) in ids.iter().zip(page) {
+                budget.check()?;
+                if candidates.matches(labels.encoded()) {
+                    matching.push(*id);
+                }
+            }
+        }
+        Ok(matching)
+    }
+
+    /// Returns the keys of the head's index from `from` on while they are needed, each with what `read` returns for its
+    /// postings. The lock is held only while a page is copied.
+    fn head_postings<T>(
+        &self,
+        from: IndexKey,
+        is_needed: impl Fn(&IndexKey) -> bool,
+        read: impl Fn(&Head, &[u32]) -> T,
+    ) -> impl Iterator<Item = (IndexKey, T)> {
+        let mut from = Bound::Included(from);
+        let pages = std::iter::from_fn(move || {
+            let head = &self.state.read().head;
+            let entries = head.postings(from.as_ref()).take_while(|(key, _)| is_needed(key));
+            let page: Vec<_> = entries
+                .take(PAGE_ENTRIES)
+                .map(|(key, ids)| (key.clone(), read(head, ids)))
+                .collect();
+            from = Bound::Excluded(page.last()?.0.clone());
+            Some(page)
+        });
+        pages.flatten()
     }
 
     /// Returns the days that may have samples, counted from the Unix epoch.
@@ -382,22 +538,39 @@ impl Tsdb {
         &self,
         name: Option<&str>,
         times: RangeInclusive<i64>,
+        budget: &Budget,
         visit: &mut dyn FnMut(&str),
     ) -> Result<(), TsdbError> {
-        let (range, state) = (times.into(), self.state.read());
-        let blocks: Vec<_> = state.blocks_in(&range).cloned().collect();
-        state.head.label_texts(name, &range, visit);
-        drop(state);
-        blocks.iter().try_for_each(|block| block.label_texts(name, visit))
+        let range = times.into();
+        let from = IndexKey::new(name.unwrap_or_default(), "");
+        let is_needed = |key: &IndexKey| name.is_none_or(|name| *key.name == *name);
+        let mut previous = None;
+        for (key, has_samples) in
+            self.head_postings(from, is_needed, |head, ids| head.has_samples(ids, &range))
+        {
+            budget.check()?;
+            let text = if name.is_some() { key.value } else { key.name };
+            if has_samples && previous.as_ref() != Some(&text) {
+                visit(previous.insert(text));
+            }
+        }
+
+        // The blocks come second, so they have whatever a flush has taken from the head meanwhile.
+        let blocks: Vec<_> = self.read_briefly().blocks_in(&range).cloned().collect();
+        for block in blocks {
+            block.label_texts(name, visit)?;
+            budget.check()?;
+        }
+        Ok(budget.check()?)
     }
 
     /// Whether the head is large or old enough to be flushed at the time `now_ms`.
     pub fn needs_flush(&self, now_ms: i64) -> bool {
-        let TsdbState { head, first_unflushed, .. } = &*self.state.read();
+        let TsdbState { head, first_unflushed, .. } = &*self.read_briefly();
         first_unflushed
             .is_some_and(|first| now_ms.abs_diff(first.time_ms) >= FLUSH_INTERVAL_MS as u64)
-            || head.new_samples >= FLUSH_SAMPLES.max(FLUSH_SERIES_SAMPLES * head.active)
-            || head.new_bytes >= FLUSH_BYTES
+            || head.new_samples >= FLUSH_SAMPLES.max(FLUSH_SERIES_SAMPLES * head.active.count)
+            || head.new.memory_bytes >= FLUSH_BYTES
     }
 
     /// Writes the head to new blocks, one for each day. Appends and queries continue meanwhile.
@@ -452,6 +625,7 @@ impl Tsdb {
             next_ms = later.filter(|ms| *ms >= end_ms).chain(next_ms).min();
             samples.normalize();
             samples.retain(&(start_ms..=end_ms - 1));
+            self.conflicts.add(labels.encoded(), samples.conflicts.len());
             for indexes in days(&samples.times) {
                 let day = samples.times[indexes.start].div_euclid(DAY_MS);
                 let writer = match writers.entry(day) {
@@ -476,10 +650,24 @@ impl Tsdb {
 
     /// Returns the compactions that are due at the time `now_ms`. With `i64::MAX`, each day becomes one block.
     pub fn compactions(&self, now_ms: i64) -> Vec<Compaction> {
-        let state = self.state.read();
+        let state = self.read_briefly();
         let days = state.blocks.chunk_by(|one, next| one.meta.day() == next.meta.day());
         let due = days.filter_map(|day| due_blocks(day, now_ms));
-        due.map(|inputs| Compaction { dir: self.dir.clone(), inputs: inputs.to_vec() }).collect()
+        due.map(|inputs| self.compaction(inputs)).collect()
+    }
+
+    /// Returns a compaction of each single block, with which series can be removed from it.
+    pub fn rewrites(&self) -> Vec<Compaction> {
+        self.read_briefly().blocks.chunks(1).map(|inputs| self.compaction(inputs)).collect()
+    }
+
+    fn compaction(&self, inputs: &[Arc<Block>]) -> Compaction {
+        Compaction {
+            dir: self.dir.clone(),
+            inputs: inputs.to_vec(),
+            conflicts: self.conflicts.clone(),
+            removed_topics: Default::default(),
+        }
     }
 
     /// Replaces the inputs of a compaction by its result. Does nothing if the store no longer has all of them.
@@ -511,8 +699,7 @@ impl Tsdb {
 
     /// Returns the blocks that were found to be missing or corrupt.
     pub fn corrupt_blocks(&self) -> Vec<BlockMeta> {
-        self.state
-            .read()
+        self.read_briefly()
             .blocks
             .iter()
             .filter(|it| it.is_corrupt.load(Ordering::Relaxed))
@@ -529,7 +716,7 @@ impl Tsdb {
 
     /// Whether [`Self::remove_unused`] may find a file.
     pub fn may_have_unused_files(&self) -> bool {
-        self.state.read().may_have_unused_files
+        self.read_briefly().may_have_unused_files
     }
 
     /// Removes the files that neither the manifest nor a running query needs.

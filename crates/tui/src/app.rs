@@ -164,6 +164,10 @@ impl App {
                 self.connection =
                     ConnectionState::Lost(reason, self.now_ms.saturating_add(retry_ms));
             }
+            ConsumerEvent::Stalled(Some(reason)) => {
+                self.show_message(format!("some samples are delayed: {reason}"), true)
+            }
+            ConsumerEvent::Stalled(None) => {}
             ConsumerEvent::Rejected(error) => self.show_message(format!("refused: {error}"), true),
         }
         true

@@ -4,6 +4,8 @@ import base64
 import hmac
 import os
 import re
+import resource
+from urllib.parse import urlencode
 
 from support.network import Connection, free_port, http
 from support.processes import run
@@ -61,13 +63,26 @@ class Broker:
     def kill(self):
         self.process.kill()
 
-    def connect(self, timeout=TIMEOUT):
+    def connect(self, timeout=TIMEOUT, key=None):
         """Opens a line-protocol connection, as `root` if the cluster requires authentication."""
-        return Connection(self.port, self.cluster.key, self.host, timeout)
+        return Connection(self.port, key or self.cluster.key, self.host, timeout)
 
-    def request(self, line):
-        """Sends one line on a new connection, and returns the first line of the response."""
+    def records(self, pattern):
         with self.connect() as connection:
+            return connection.records(pattern)
+
+    def values(self, query):
+        """Returns the values of an instant query, which must succeed."""
+        result = self.http("/api/v1/query?" + urlencode({"query": query})).json()["data"]["result"]
+        return [float(series["value"][1]) for series in result]
+
+    def limit_memory(self, limit_bytes):
+        """Makes the running process abort instead of exhausting the host's memory."""
+        resource.prlimit(self.process.pid, resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
+
+    def request(self, line, key=None):
+        """Sends one line on a new connection, and returns the first line of the response."""
+        with self.connect(key=key) as connection:
             return connection.request(line)
 
     def listing(self, line):
@@ -183,3 +198,19 @@ class Cluster:
     def add_key(self, name, *flags):
         """Creates a key with the flags of `aklight keys add`, and returns it."""
         return re.search(rf"{name}\.[\w-]{{20,}}", self.admin("keys", "add", name, *flags))[0]
+
+    def key_with(self, name, *permissions, creator=None):
+        """Creates a key with these permissions, and returns it."""
+        account = {"id": name, "permissions": permissions}
+        return self[1].http("/auth/keys", json=account, key=creator or self.key).json()["key"]
+
+    def add_stream(self, name, topic, partitions=1, **settings):
+        """Creates a stream, and returns its partitions as the HTTP API describes them."""
+        stream = {"name": name, "topics": [topic], "partitions": partitions, "settings": settings}
+        return self[1].http("/streams", json=stream).json()["partitions"]
+
+    def start_consumer(self, webhook_url, *flags):
+        """Starts a consumer with the key of `root`, which sends its notifications to a webhook without delay."""
+        flags = [f"--brokers={self.addresses}", f"--offsets-dir={self.directory}/offsets", "--group-wait=0s", *flags]
+        environment = {"AKLIGHT_KEY": self.key, "AKLIGHT_WEBHOOK_URL": webhook_url}
+        return self.processes.start("consumer", self.program, "consumer", *flags, env=environment)

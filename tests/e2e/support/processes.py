@@ -16,7 +16,7 @@ def run(*command, status=0, check=True, fails=False, timeout=600, **options):
     `check=False`, any status is accepted.
     """
     result = subprocess.run([*map(str, command)], capture_output=True, text=True, timeout=timeout, **options)
-    is_expected = result.returncode != 0 if fails else result.returncode == status
+    is_expected = result.returncode != 0 if fails and not status else result.returncode == status
     assert is_expected or not check, f"{command} exited with {result.returncode}: {result.stdout}{result.stderr}"
     return result.stderr if fails else result.stdout
 

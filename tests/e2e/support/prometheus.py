@@ -4,6 +4,7 @@ import json
 import math
 import struct
 import threading
+import time
 import urllib.parse
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import NamedTuple
@@ -161,3 +162,10 @@ class _ExporterHandler(BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.scrapes += 1
         self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + self.server.text(self.server.scrapes).encode())
+
+
+def write_days(broker, labels, days, key=None, **options):
+    """Stores a sample of now, and of the same time on each of the days before. Returns the response."""
+    now_ms = int(time.time() * 1000)
+    samples = [(now_ms - day * 86_400_000, 1) for day in reversed(range(days))]
+    return remote_write(broker.url, [(labels, samples)], key or broker.cluster.key, **options)

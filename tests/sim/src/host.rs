@@ -18,6 +18,7 @@ use aklight_log::disk::{Disk as _, MemoryDisk};
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_mqtt::MqttServer;
 use aklight_net::ClientLimits;
+use aklight_store::backup::ClusterRestore;
 use aklight_store::stats::WritePathCounts;
 use aklight_store::transport::{Peer, PeerHandler};
 use aklight_store::{
@@ -32,6 +33,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::clock::SimClock;
 use crate::disk::{DiskLatency, SimDisk};
+use crate::features::Features;
 use crate::injected_bugs::InjectedBug;
 use crate::listeners::{ProtocolServers, SimListeners};
 use crate::network::SimNetwork;
@@ -102,7 +104,8 @@ pub struct SimContext {
     pub retention_us: u64,
     pub segment_bytes: u64,
     pub election_timeout: ElectionTimeout,
-    /// The object store, in a run in which replicas move and segments are uploaded.
+    pub features: Features,
+    /// The object store, in a run with tiered storage.
     pub objects: Option<SimObjectStorage>,
     /// A broker that advertises no Kafka listener. While it leads the metadata, the others must agree on a coordinator.
     pub broker_without_kafka: Option<u64>,
@@ -274,13 +277,13 @@ impl SimHost {
     }
 
     fn placement_config(&self) -> PlacementConfig {
-        match self.sim.objects {
-            Some(_) => PlacementConfig {
-                rack: format!("rack{}", self.id % 3),
-                rebuild_delay: REBUILD_DELAY,
-                ..PlacementConfig::default()
-            },
-            None => PlacementConfig::default(),
+        if !self.sim.features.moves {
+            return PlacementConfig::default();
+        }
+        PlacementConfig {
+            rack: format!("rack{}", self.id % 3),
+            rebuild_delay: REBUILD_DELAY,
+            ..PlacementConfig::default()
         }
     }
 
@@ -447,6 +450,18 @@ impl SimHost {
     /// at the next crash.
     pub fn back_up(&mut self) {
         self.backup = Some(self.disk.kill());
+    }
+
+    /// Writes the data directory from the parts of a cluster's backup. The disk must be empty.
+    pub fn restore(&self, parts: &[(String, Vec<u8>)]) -> std::io::Result<()> {
+        let mut restore = ClusterRestore::new(
+            self.disk.shared(),
+            self.clock.clone(),
+            Path::new(DATA_DIR),
+            BrokerId(self.id),
+            self.peers.clone(),
+        );
+        parts.iter().try_for_each(|(name, bytes)| restore.add(name, bytes))
     }
 
     /// Calls a function with the broker, if it is serving.

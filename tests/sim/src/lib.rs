@@ -30,6 +30,7 @@ mod client;
 mod clock;
 mod disk;
 pub mod entropy;
+mod features;
 pub mod frozen_clock;
 mod host;
 pub mod injected_bugs;

@@ -7,6 +7,7 @@
 use aklight_log::Fsync;
 
 use crate::admin::{AdminOp, ClusterAdmin};
+use crate::features::Features;
 use crate::host::{CrashKind, SimContext, SimHost};
 use crate::injected_bugs::InjectedBug;
 use crate::network::{Link, SimNetwork};
@@ -38,7 +39,8 @@ enum FaultKind {
     ReplaceBroker,
     /// Occurs only in a run with streams or series.
     LongOutage,
-    /// These occur only in a run with `--placement`.
+    /// These occur only with their [`Features`].
+    LongIsolation,
     Decommission,
     FailingObjectStore,
 }
@@ -122,7 +124,7 @@ pub struct Nemesis {
     /// loses.
     corruptible: u64,
     /// The range to which clock skews are limited, in microseconds.
-    pub skews_us: std::ops::RangeInclusive<i64>,
+    skews_us: std::ops::RangeInclusive<i64>,
     pub faults: FaultCounts,
     pub admin: ClusterAdmin,
 }
@@ -170,13 +172,28 @@ impl Nemesis {
         }
     }
 
-    /// Adds the faults and changes of a run with `--placement`.
-    pub fn enable_placement(&mut self) {
-        self.enabled.extend([
-            FaultKind::AddBroker,
-            FaultKind::Decommission,
-            FaultKind::FailingObjectStore,
-        ]);
+    /// Adds and removes the faults and changes that belong to features.
+    pub fn apply(&mut self, features: Features) {
+        if features.moves {
+            self.enabled.extend([FaultKind::AddBroker, FaultKind::Decommission]);
+        }
+        if features.series {
+            self.skews_us = crate::client::series::SKEWS_US;
+        }
+
+        let choices = [
+            (FaultKind::FailingObjectStore, Some(features.tiering)),
+            (FaultKind::LongIsolation, Some(features.changed_retention)),
+            (FaultKind::Corruption, features.corruption),
+            (FaultKind::ClockJump, features.clock_jumps),
+        ];
+        for (kind, choice) in choices {
+            match choice {
+                Some(true) => self.enabled.push(kind),
+                Some(false) => self.enabled.retain(|enabled| *enabled != kind),
+                None => {}
+            }
+        }
     }
 
     /// Ends the expired faults, and injects the next fault if its time has come.
@@ -211,6 +228,13 @@ impl Nemesis {
             | FaultKind::CrashSome
             | FaultKind::CrashAll => self.crash(kind, hosts, now_us),
             FaultKind::LongOutage => self.begin_outage(hosts, now_us),
+            FaultKind::LongIsolation if now_us < self.next_outage_us => {}
+            FaultKind::LongIsolation => {
+                self.faults.partitions += 1;
+                self.partition_network(FaultKind::Isolate, hosts, net);
+                self.next_outage_us = now_us + OUTAGE_US.1;
+                self.recoveries.push((self.next_outage_us, FaultRecovery::Links));
+            }
             FaultKind::Restart => self.restart(hosts, now_us),
             FaultKind::Pause => self.pause(hosts, until_us),
             FaultKind::SlowDisk | FaultKind::FullDisk | FaultKind::FailingSync => {

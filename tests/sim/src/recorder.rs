@@ -132,6 +132,11 @@ impl HistoryRecorder {
         self.inner.lock().request_log.clone()
     }
 
+    /// Prints a line with `--trace`.
+    pub fn log(&self, text: std::fmt::Arguments<'_>) {
+        self.trace.log(text);
+    }
+
     pub fn next_connection_id(&self) -> u32 {
         let mut inner = self.inner.lock();
         inner.connections += 1;

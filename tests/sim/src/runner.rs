@@ -115,6 +115,7 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
         series,
         transactions,
         placement,
+        all_features,
         scenario,
     } = mode;
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
@@ -127,6 +128,7 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
     args.extend(placement.then(|| "--placement".to_owned()));
     args.extend(series.then(|| "--series".to_owned()));
     args.extend(transactions.then(|| "--transactions".to_owned()));
+    args.extend(all_features.then(|| "--all-features".to_owned()));
     args.extend(scenario.map(|scenario| format!("--scenario={scenario}")));
     args
 }

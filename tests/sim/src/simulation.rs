@@ -8,6 +8,7 @@
 //! form the cluster ─▶ faults under load ─▶ heal ─▶ drain ─▶ audit ─▶ the oracle's report
 //! ```
 
+mod audit;
 mod scenarios;
 
 use std::collections::BTreeSet;
@@ -27,9 +28,9 @@ use tokio::time::{Duration, Instant};
 
 use crate::client::transactions::TransactionOutcome;
 use crate::client::{
-    self, AuditStatus, ClientContext, ClientProgress, ConsumerSpec, ProducerSpec, QUEUES, RunPhase,
-    WorkerSpec,
+    self, ClientContext, ClientProgress, ConsumerSpec, ProducerSpec, QUEUES, RunPhase, WorkerSpec,
 };
+use crate::features::Features;
 use crate::host::{RETENTION_US, SHORT_RETENTION_US, SimContext, SimHost, peer};
 use crate::injected_bugs::InjectedBug;
 use crate::listeners::SimListeners;
@@ -78,10 +79,6 @@ const STREAM_FAULTS_US: (u64, u64) = (35_000_000, 65_000_000);
 /// The same for a run with transactions. Most of these runs include a round of compaction.
 const TRANSACTION_FAULTS_US: (u64, u64) = (12_000_000, 45_000_000);
 
-/// How long a healthy cluster may take to compact all records, in microseconds. The limit allows for three rounds of
-/// retention, and for the 15 seconds in which a replica does not compact after it has sent a snapshot.
-const COMPACTION_US_MAX: u64 = 60_000_000;
-
 /// How long a healthy cluster may keep the directories of a deleted stream, in microseconds.
 const REMOVAL_US_MAX: u64 = 10_000_000;
 
@@ -116,6 +113,9 @@ pub struct RunMode {
     /// Begin with up to seven brokers, decommission them, rebuild the replicas of dead ones, and upload old segments
     #[arg(long)]
     pub placement: bool,
+    /// Let the seed choose among all features, including changed settings and a restored backup
+    #[arg(long, conflicts_with_all = ["single_replica", "queues", "kafka_mqtt", "streams", "series", "transactions", "placement", "scenario"])]
+    pub all_features: bool,
     /// Follow this script instead of injecting random faults
     #[arg(long, conflicts_with = "single_replica")]
     pub scenario: Option<Scenario>,
@@ -131,6 +131,7 @@ impl RunMode {
             Self { fsync_interval: true, ..plain },
             Self { single_replica: true, ..plain },
             Self { kafka_mqtt: true, ..plain },
+            Self { all_features: true, ..plain },
         ];
         for base in [plain, Self { placement: true, ..plain }] {
             modes.extend([
@@ -173,6 +174,8 @@ pub struct RunReport {
 struct Simulation {
     sim: SimContext,
     hosts: Vec<SimHost>,
+    /// The hosts of the cluster that is restored from a backup. They have no faults.
+    restored_hosts: Vec<SimHost>,
     nemesis: Nemesis,
     clients: Runtime,
     clients_started: Instant,
@@ -180,11 +183,6 @@ struct Simulation {
     rng: SimRng,
     phase: watch::Sender<RunPhase>,
     progress: Arc<ClientProgress>,
-    has_queues: bool,
-    has_kafka_mqtt: bool,
-    has_streams: bool,
-    has_series: bool,
-    has_transactions: bool,
     observed_terms: BTreeSet<(u32, u64)>,
     /// The Raft groups that were seen during a reassignment, each with its target.
     reassignments: BTreeSet<(String, Vec<u64>)>,
@@ -198,23 +196,18 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let trace = Trace::new(verbose);
     let fsync = if mode.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
     let net = SimNetwork::new(seed, trace.clone(), bug);
-    // Queues, streams, series and transactions exclude each other. An injected bug that needs one overrides the mode.
-    let (has_queues, has_streams, has_series, has_transactions) = match bug {
-        Some(bug) if bug.needs_queues() => (true, false, false, false),
-        Some(bug) if bug.needs_streams() => (false, true, false, false),
-        Some(InjectedBug::PurgeBeforeFlush) => (false, false, true, false),
-        Some(bug) if bug.needs_transactions() => (false, false, false, true),
-        _ => (mode.queues, mode.streams, mode.series, mode.transactions),
-    };
-    let has_snapshots = has_streams || has_series || has_transactions;
-    let retention_us = if has_queues || has_series { SHORT_RETENTION_US } else { RETENTION_US };
+    let features = Features::select(seed, mode, bug);
+    trace.log(format_args!("{features:?}"));
+    let retention_us =
+        if features.has_short_retention() { SHORT_RETENTION_US } else { RETENTION_US };
     // Small segments let retention delete records after about a second, and give a base several files.
-    let segment_bytes = if has_queues || has_snapshots { 8 << 10 } else { 32 << 10 };
+    let segment_bytes =
+        if features.queues || features.has_own_streams() { 8 << 10 } else { 32 << 10 };
     let listeners = SimListeners::default();
-    let has_placement = mode.placement || bug.is_some_and(InjectedBug::needs_placement);
-    let objects = has_placement.then(|| SimObjectStorage::new(seed, trace.clone(), bug));
+    let objects = features.tiering.then(|| SimObjectStorage::new(seed, trace.clone(), bug));
     let sim = SimContext {
         seed,
+        features,
         objects,
         trace: trace.clone(),
         net,
@@ -224,11 +217,11 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         retention_us,
         segment_bytes,
         election_timeout: mode.scenario.map(Scenario::election_timeout).unwrap_or_default(),
-        broker_without_kafka: (has_transactions && !mode.single_replica && seed % 3 == 0)
+        broker_without_kafka: (features.transactions && !mode.single_replica && seed % 3 == 0)
             .then_some(1),
     };
     let mut rng = SimRng::for_component(seed, "world");
-    let cluster_size = match has_placement {
+    let cluster_size = match features.moves {
         true => rng.between(3, 7),
         false if rng.one_in(3) => 5,
         false => 3,
@@ -242,13 +235,8 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let clients_started = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
     let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
-    let mut nemesis = Nemesis::new(seed, brokers, bug, has_snapshots);
-    if has_placement {
-        nemesis.enable_placement();
-    }
-    if has_series {
-        nemesis.skews_us = client::series::SKEWS_US;
-    }
+    let mut nemesis = Nemesis::new(seed, brokers, bug, features.has_own_streams());
+    nemesis.apply(features);
     let mut simulation = Simulation {
         recorder: HistoryRecorder::new(trace, retention_us),
         nemesis,
@@ -259,11 +247,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         rng,
         phase: watch::Sender::new(RunPhase::Load),
         progress: Arc::default(),
-        has_queues,
-        has_kafka_mqtt: mode.kafka_mqtt,
-        has_streams,
-        has_series,
-        has_transactions,
+        restored_hosts: Vec::new(),
         observed_terms: BTreeSet::new(),
         reassignments: BTreeSet::new(),
     };
@@ -286,22 +270,10 @@ impl Simulation {
             }
             self.tick()?;
         }
-        if self.has_queues && !self.start_queues()? {
-            return Ok(self.report(vec!["the queues were not created in time".to_owned()]));
-        }
-        // With more replicas, the others usually make up for the one that is deleted too early.
-        let replicas = (self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor)).then_some(1);
-        while self.has_streams
-            && self.request(|store| client::streams::set_up(store, replicas))?.is_none()
-        {
-            if self.now_us() > BOOTSTRAP_US_MAX {
-                return Ok(self.report(vec!["a stream was not created in time".to_owned()]));
-            }
-        }
-        while self.has_transactions && self.request(client::transactions::set_up)?.is_none() {
-            if self.now_us() > BOOTSTRAP_US_MAX {
-                return Ok(self.report(vec!["the topics were not created in time".to_owned()]));
-            }
+        if !self.set_up()? {
+            return Ok(
+                self.report(vec!["the queues and streams were not created in time".to_owned()])
+            );
         }
         self.start_clients();
         if let Some(scenario) = scenario {
@@ -325,49 +297,61 @@ impl Simulation {
         }
         self.phase.send_replace(RunPhase::Drain);
         let mut extra = Vec::new();
-        if self.has_queues {
+        if self.sim.features.queues {
             extra.extend(self.drain_queues()?);
             self.phase.send_replace(RunPhase::Audit);
         }
-        let audit = AuditStatus::default();
-        let ctx = self.client_context("auditor");
-        let ids: Vec<_> = self.hosts.iter().map(|host| host.id).collect();
-        let (auditing, audit_us_max) = if self.has_streams {
-            // A record whose timestamp is in the future is not compacted until that time has come.
-            let expects_compaction = self.nemesis.faults.clocks == 0;
-            let task = client::streams::audit(ctx, ids, audit.clone(), expects_compaction);
-            (self.clients.spawn(task), CONVERGE_US_MAX + COMPACTION_US_MAX)
-        } else if self.has_transactions {
-            (
-                self.clients.spawn(client::transactions::audit(ctx, ids, audit.clone())),
-                CONVERGE_US_MAX,
-            )
-        } else if self.has_series {
-            (self.clients.spawn(client::series::audit(ctx, audit.clone())), CONVERGE_US_MAX)
-        } else {
-            (self.clients.spawn(client::audit(ctx, ids, audit.clone())), CONVERGE_US_MAX)
-        };
-        while !auditing.is_finished() && self.now_us() < healed_us + audit_us_max {
-            self.tick()?;
-        }
-        if !auditing.is_finished() {
+        if let Some(pending) = self.audit(healed_us)? {
             extra.push(format!(
                 "the cluster did not converge; the simulation still waits for: {}",
-                pending_cleanup.unwrap_or_else(|| audit.lock().clone())
+                pending_cleanup.unwrap_or(pending)
             ));
-        } else if self.has_streams {
+        } else if self.sim.features.streams {
             extra.extend(self.wait_for_deleted_dirs()?);
         }
         extra.append(&mut self.progress.violations.lock());
         Ok(self.report(extra))
     }
 
-    fn inject_random_faults(&mut self) -> std::io::Result<()> {
-        let (shortest_us, longest_us) = match self.has_transactions {
-            true => TRANSACTION_FAULTS_US,
-            false if self.has_streams || self.has_series => STREAM_FAULTS_US,
-            false => FAULTS_US,
+    /// Creates the queues and streams of the workloads. Returns false if that takes too long.
+    fn set_up(&mut self) -> std::io::Result<bool> {
+        let features = self.sim.features;
+        // With more replicas, the others usually make up for the one that is deleted too early.
+        let replicas = (self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor)).then_some(1);
+        let create = |store: StoreHandle| async move {
+            if features.queues {
+                client::create(&store).await?;
+            }
+            if features.streams {
+                client::streams::set_up(store.clone(), replicas).await?;
+            }
+            if features.transactions {
+                client::transactions::set_up(store.clone()).await?;
+            }
+            if features.pipeline {
+                client::pipeline::set_up(store, features).await?;
+            }
+            Ok(())
         };
+
+        while self.request(create)?.is_none() {
+            if self.now_us() > BOOTSTRAP_US_MAX {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn inject_random_faults(&mut self) -> std::io::Result<()> {
+        let features = self.sim.features;
+        let (shortest_us, longest_us) =
+            if features.streams || features.series || features.changed_retention {
+                STREAM_FAULTS_US
+            } else if features.transactions {
+                TRANSACTION_FAULTS_US
+            } else {
+                FAULTS_US
+            };
         let until_us = self.now_us() + self.rng.between(shortest_us, longest_us);
         while self.now_us() < until_us {
             self.nemesis.step(&mut self.hosts, &self.sim)?;
@@ -391,6 +375,7 @@ impl Simulation {
                 host.step()?;
             }
         }
+        self.restored_hosts.iter_mut().try_for_each(SimHost::step)?;
         let until = self.clients_started + Duration::from_micros(now_us);
         self.clients.block_on(async { tokio::time::sleep_until(until).await });
         if now_us.is_multiple_of(LEADER_POLL_US) {
@@ -409,7 +394,7 @@ impl Simulation {
         let view = self
             .hosts
             .iter()
-            .filter(|it| self.sim.objects.is_some() && !it.is_paused)
+            .filter(|it| self.sim.features.moves && !it.is_paused)
             .find_map(SimHost::cluster);
         for group in view.iter().flat_map(ClusterView::reassigning) {
             let is_new =
@@ -463,26 +448,48 @@ impl Simulation {
             recorder: self.recorder.clone(),
             phase: self.phase.subscribe(),
             progress: self.progress.clone(),
-            has_queues: self.has_queues,
+            has_queues: self.sim.features.queues,
+            slowdown: self.sim.features.workloads(),
         }
     }
 
     fn start_clients(&self) {
-        if self.has_streams {
-            return client::streams::start(&self.clients, |name| self.client_context(name));
+        let features = self.sim.features;
+        let context = |name: &str| self.client_context(name);
+        if features.queues {
+            self.start_queue_clients();
         }
-        if self.has_series {
-            return client::series::start(&self.clients, |name| self.client_context(name));
+        if features.streams {
+            client::streams::start(&self.clients, context);
         }
-        if self.has_transactions {
-            return client::transactions::start(&self.clients, |name| self.client_context(name));
+        if features.series {
+            client::series::start(&self.clients, context);
         }
+        if features.transactions {
+            client::transactions::start(&self.clients, context);
+        }
+        if features.pipeline {
+            client::pipeline::start(&self.clients, features, context);
+        }
+        if features.backup {
+            self.clients.spawn(client::backup::back_up(context("backup")));
+        }
+        if features.plain_clients {
+            self.start_plain_clients();
+        }
+    }
+
+    fn start_plain_clients(&self) {
         let ctx = |name: String| self.client_context(&name);
         // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
         // log. One of each kind is enough, and more would slow the run down.
         let (producers, consumers, readers) =
-            if self.has_queues || self.has_kafka_mqtt { (1, 1, 1) } else { (4, 4, 2) };
-        if self.has_kafka_mqtt {
+            if self.sim.features.queues || self.sim.features.kafka_mqtt {
+                (1, 1, 1)
+            } else {
+                (4, 4, 2)
+            };
+        if self.sim.features.kafka_mqtt {
             self.progress.producing.fetch_add(3, Ordering::Relaxed);
             for partition in 0..2 {
                 self.clients
@@ -564,6 +571,8 @@ impl Simulation {
                     + transactions.count(TransactionOutcome::Open),
             ),
             ("unknown_commits", transactions.count(TransactionOutcome::Unknown)),
+            ("pipeline_acked", self.progress.pipeline.lock().acked()),
+            ("restored_brokers", self.restored_hosts.len() as u64),
             ("mailbox_inline", write_paths.mailbox_inline),
             ("log_inline", write_paths.log_inline),
             ("log_queued", write_paths.log_queued),
@@ -595,13 +604,7 @@ impl Simulation {
         Ok(Some(text))
     }
 
-    /// Creates the queues, and starts their senders and workers. Returns false if the queues cannot be created.
-    fn start_queues(&mut self) -> std::io::Result<bool> {
-        while self.request(|store| async move { client::create(&store).await })?.is_none() {
-            if self.now_us() > BOOTSTRAP_US_MAX {
-                return Ok(false);
-            }
-        }
+    fn start_queue_clients(&self) {
         for queue in QUEUES {
             let ctx = |name: &str| {
                 self.progress.producing.fetch_add(1, Ordering::Relaxed);
@@ -613,7 +616,6 @@ impl Simulation {
                 self.clients.spawn(client::work(WorkerSpec { queue, is_dead_letter }, ctx));
             }
         }
-        Ok(true)
     }
 
     /// Waits until both clients and brokers count all messages as finished. On a timeout, returns a text with the

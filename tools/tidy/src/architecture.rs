@@ -84,7 +84,16 @@ fn modules_of_the_store_use_lower_layers_only() {
 #[test]
 fn only_the_authenticator_of_the_broker_creates_principals() {
     assert_confined("Principal { state", "", &["crates/auth/src/authenticator.rs"]);
-    assert_confined(".broker_principal()", "", &["crates/http/src/metrics/self_scrape.rs"]);
+    assert_confined(
+        ".broker_principal()",
+        "",
+        &["crates/auth/src/authenticator.rs", "crates/http/src/metrics/self_scrape.rs"],
+    );
+    assert_confined(
+        ".deferred_principal(",
+        "",
+        &["crates/store/src/control/client_state_expiry.rs"],
+    );
     assert_confined("Authenticator::new", "", &["broker/src/auth_mode.rs", "tests/sim/"]);
 }
 

@@ -158,8 +158,13 @@ fn the_deletion_of_a_kafka_group_is_recorded() {
 }
 
 #[test]
-fn a_delayed_will_is_authorized_when_it_is_published() {
+fn a_will_is_authorized_when_it_is_published() {
     const WILL_DELAY_1S: &[u8] = &[0x18, 0, 0, 0, 1];
+    check_will_authorization(WILL_DELAY_1S);
+    check_will_authorization(&[]);
+}
+
+fn check_will_authorization(will_properties: &[u8]) {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
     let mut admin = server.mqtt_client(with_key(&root));
@@ -168,14 +173,18 @@ fn a_delayed_will_is_authorized_when_it_is_published() {
     let clients = ids.map(|id| {
         let key = server.key(&format!(r#"{{"id": "{id}", "permissions": ["write wills/#"]}}"#));
         let will = Some(&*format!("wills/{id}"));
-        let (properties, will_properties, key) = (PERSISTENT, WILL_DELAY_1S, Some(&*key));
+        let properties = PERSISTENT;
+        let key = Some(&*key);
         server.mqtt_client(ConnectOptions { id, properties, will, will_properties, key })
     });
     server.http("PATCH", "/auth/keys/limited", r#"{"permissions": ["write other"]}"#);
     server.http("DELETE", "/auth/keys/deleted", "");
     drop(clients);
-    let is_done = |id| {
-        server.http("GET", "/debug/events", "").contains(&format!("{id} no longer has permission"))
+    let is_done = |id: &&str| {
+        let events = server.http("GET", "/debug/events", "");
+        events
+            .split('"')
+            .any(|text| text.contains("the will of a client is not stored") && text.contains(id))
     };
     wait_until("two wills are dropped", || ids[..2].iter().all(is_done));
     assert_eq!(admin.receive(), "wills/valid=gone");

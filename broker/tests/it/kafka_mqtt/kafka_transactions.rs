@@ -5,6 +5,9 @@ use kafka_protocol::ResponseError::{
     InvalidTxnState, OperationNotAttempted, PolicyViolation, ProducerFenced, UnknownMemberId,
     UnknownTopicOrPartition, UnstableOffsetCommit,
 };
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
 
 use crate::kafka_mqtt::KafkaMqttBroker;
 use crate::kafka_mqtt::reference_client::{
@@ -259,4 +262,46 @@ fn retention_deletes_no_record_of_an_open_transaction() {
     client.send(&mut producer, "t", &["open"]);
     wait_until("retention deletes the first record", || client.list_offset("t", COMMITTED, -2) > 0);
     assert_eq!(client.fetch(TOPIC, UNCOMMITTED, 1), fetched(1, 2, "1=open"));
+}
+
+#[test]
+fn requests_of_unknown_producers_do_not_let_a_delayed_commit_through() {
+    let (server, mut abandoned) = start(&[]);
+    let mut producer = abandoned.init("p");
+    abandoned.send(&mut producer, "t", &["first"]);
+    let mut client = ReferenceClient::connect(server.kafka);
+    assert_eq!(client.end(&producer, true), 0);
+    client.send(&mut producer, "t", &["second"]);
+
+    let mut other = ReferenceClient::connect(server.kafka);
+    for id in 0..17_000 {
+        other.end(
+            &TestProducer { transactional_id: "other".to_owned(), id, epoch: 0, sequence: 0 },
+            true,
+        );
+    }
+    assert_ne!(abandoned.try_end(&producer, true).ok(), Some(0));
+    assert_eq!(client.end(&producer, false), 0);
+}
+
+#[test]
+fn a_transaction_does_not_set_a_later_offset_back() {
+    let (_server, mut client) = start(&[]);
+    let producer = client.init("p");
+    let member = client.join("g", text(""));
+    assert_eq!(client.add_group(&producer, "g"), 0);
+    assert_eq!(client.send_offset(&producer, &member, ("t", 5)).expect("a response"), 0);
+
+    let partition = OffsetCommitRequestPartition::default().with_committed_offset(25);
+    let topic =
+        OffsetCommitRequestTopic::default().with_name(text("t")).with_partitions(vec![partition]);
+    let request = OffsetCommitRequest::default()
+        .with_group_id(text("g"))
+        .with_generation_id_or_member_epoch(member.generation)
+        .with_member_id(member.id)
+        .with_topics(vec![topic]);
+    assert_eq!(client.call(&request).topics[0].partitions[0].error_code, 0);
+
+    assert_eq!(client.end(&producer, true), 0);
+    assert_eq!(client.committed("g", "t"), (0, 25));
 }

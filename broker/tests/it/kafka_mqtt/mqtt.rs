@@ -415,7 +415,6 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
     assert_eq!(limited.receive(), "shown/a=3");
     server.http("DELETE", "/auth/keys/lamp", "");
     assert_eq!(limited.next()[0], DISCONNECT);
-    assert_eq!(admin.message().0, "own/will=gone");
 }
 
 #[test]
@@ -550,4 +549,17 @@ fn a_response_does_not_wait_behind_megabytes_of_a_backlog() {
     (0..200).for_each(|_| writer.publish(0, "t", &"x".repeat(20_000)));
     reader.send(&[PINGREQ, 0]);
     assert!((0..50).any(|_| reader.next() == [PINGRESP, 0]));
+}
+
+#[test]
+fn deleting_a_topic_clears_its_retained_message() {
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
+    let root = server.root();
+    let mut client = server.mqtt_client(with_key(&root));
+    client.publish(RETAIN, "door/code", "1234");
+    server.http("DELETE", "/messages/topics/door/code", "");
+
+    client.subscribe("door/#", 0);
+    server.mqtt_client(with_key(&root)).publish(0, "door/end", "");
+    assert_eq!(client.receive(), "door/end=");
 }

@@ -78,7 +78,7 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     create(broker.http, "deleted", 1, json!({}));
     request(broker.http, "DELETE /streams/deleted", Value::Null);
     assert_eq!(create(broker.http, "kept", 2, json!({"retention_ms": 0})), [6, 7]);
-    broker.connect().acked("PRODUCE|kept/a|b|before");
+    broker.connect().acked("PRODUCE|kept/a|d|before");
     wait_until("the data directory lists the stream", || {
         fs::read_to_string(dir.path().join("streams.json")).is_ok_and(|it| it.contains("kept/#"))
     });
@@ -95,8 +95,8 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(definitions(&broker), before);
     let mut client = broker.connect();
-    client.acked("PRODUCE|kept/a|b|after");
-    let records = ["MESSAGE|kept/a|0|7|b|before", "MESSAGE|kept/a|1|7|b|after"];
+    client.acked("PRODUCE|kept/a|d|after");
+    let records = ["MESSAGE|kept/a|0|7|d|before", "MESSAGE|kept/a|1|7|d|after"];
     assert_eq!(fetch(&mut client, "kept/a", 7, 0), records);
     assert_eq!(create(broker.http, "new", 1, json!({})), [8], "no id is reused");
 }

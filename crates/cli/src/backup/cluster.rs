@@ -59,7 +59,7 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
         bytes += part.len() as u64;
         archive.append_data(&mut header, name, part)
     };
-    let partitions = super::block_on(async {
+    let report = super::block_on(async {
         let http = http.any_broker();
         let fetch = async |request: &BackupRequest| {
             let body = json!(request);
@@ -70,19 +70,19 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
                 io::Error::other(format!("{error:#}"))
             })
         };
-        Ok(copy_cluster(fetch, write).await?)
+        Ok(copy_cluster(fetch, write, SystemClock::shared().wall_us()).await?)
     })?;
     let mut writer = archive.into_inner().and_then(GzEncoder::finish)?;
     writer.flush()?;
-    Ok((BackupSummary { logs: partitions + 1, bytes }, writer))
+    Ok((BackupSummary { logs: report.partitions + 1, bytes, missing: report.missing }, writer))
 }
 
-/// Writes the data directory of one broker to `dir`. Returns the streams whose replication factor cannot be kept.
+/// Writes the data directory of one broker to `dir`.
 pub fn unpack<'a, R: Read + 'a>(
     entries: impl Iterator<Item = io::Result<Entry<'a, R>>>,
     dir: &Path,
     target: &TargetArgs,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<ClusterRestore> {
     let (broker, peers) = target.resolve()?;
     let mut restore =
         ClusterRestore::new(RealDisk::shared(), Arc::new(SystemClock::new()), dir, broker, peers);
@@ -94,5 +94,5 @@ pub fn unpack<'a, R: Read + 'a>(
     if !restore.is_complete {
         bail!("it is incomplete");
     }
-    Ok(restore.reduced_streams)
+    Ok(restore)
 }

@@ -125,6 +125,10 @@ pub struct RestoreArgs {
     /// Delete the records that the directory holds now, after the backup has been checked
     #[arg(long)]
     replace: bool,
+    /// Let the restored broker delete objects in the object store of the backed-up directory. Use it only if the original
+    /// never runs again
+    #[arg(long)]
+    take_over_objects: bool,
     #[command(flatten)]
     confirmation: ConfirmationArgs,
     #[command(flatten)]
@@ -160,7 +164,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     };
     progress.finish_and_clear();
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
-    let BackupSummary { logs, bytes } = summary;
+    let BackupSummary { logs, bytes, missing } = summary;
     // Printed to standard error, because the backup may go to standard output.
     let source =
         if args.source.is_cluster { "the cluster".to_owned() } else { dir.display().to_string() };
@@ -170,13 +174,17 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     );
     // The parts of a cluster are checked while they are read.
     let brokers = if args.source.is_cluster { Vec::new() } else { dirs::broker_dirs(dir)? };
-    let report = integrity::inspect(dir, &brokers)
+    let mut report = integrity::inspect(dir, &brokers)
         .context("the backup was written, but a restore would refuse it")?;
+    missing.into_iter().for_each(|partition| report.corruption.add(partition));
     if args.output.output == Format::Json {
         let json = json!({ "logs": logs, "bytes": bytes, "seconds": seconds, "corruption": report.corruption.json() });
         if is_stdout { anstream::eprintln!("{json:#}") } else { args.output.print(&json, "")? }
     }
     let heading = match report.has_corrupt_state {
+        _ if args.source.is_cluster => {
+            "The backup was written, but it lacks these partitions. A restore brings back everything else:"
+        }
         true => {
             "The backup was written, but this data was already corrupt. It can be restored only into an empty directory:"
         }
@@ -240,7 +248,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     }
     let progress = progress::start("{spinner} {bytes} read  {elapsed}", 0)?;
     let RestoreSummary { report, restored_access, reduced_streams } =
-        unpack::unpack(progress.wrap_read(file), dir, args.replace, &args.target)?;
+        unpack::unpack(progress.wrap_read(file), args)?;
     progress.finish_and_clear();
     for name in reduced_streams {
         anstream::eprintln!(

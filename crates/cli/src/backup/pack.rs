@@ -47,12 +47,14 @@ const CHUNK_BYTES: u64 = 64 << 10;
 const ATTEMPTS_MAX: usize = 100;
 
 /// The size of a backup.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default, Clone)]
 pub struct BackupSummary {
     /// The number of logs: one for each partition, and one for the metadata.
     pub logs: u64,
     /// The number of bytes before compression.
     pub bytes: u64,
+    /// The partitions of a cluster that could not be read, each with the reason.
+    pub missing: Vec<String>,
 }
 
 /// Writes a backup of `dir` to the writer, and returns the writer.

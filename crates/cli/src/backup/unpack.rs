@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use aklight_cli_support::connect::is_listening;
 use aklight_log::{Disk, RealDisk};
+use aklight_store::backup::ClusterRestore;
 use aklight_store::backup::FIRST_PART;
 use aklight_store::data_dir;
 use aklight_store::data_dir::{DataDirError, IDENTITY_FILE};
@@ -19,6 +20,7 @@ use anyhow::{Context, bail};
 use flate2::read::GzDecoder;
 use tar::Archive;
 
+use super::RestoreArgs;
 use super::cluster::{self, TargetArgs};
 use super::dirs::{OFFSETS_DIR, broker_dirs, entry_names, read_identity};
 use super::integrity::{IntegrityReport, inspect, read_accounts, restored_access};
@@ -47,12 +49,8 @@ pub struct RestoreSummary {
 /// When a broker runs in `dir`, when `dir` contains data and `replace` is not set, when the archive is corrupt or has
 /// another directory layout, or when it would replace data and a broker may not start from it. Nothing is changed in
 /// these cases.
-pub fn unpack(
-    file: impl Read,
-    dir: &Path,
-    replace: bool,
-    target: &TargetArgs,
-) -> anyhow::Result<RestoreSummary> {
+pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSummary> {
+    let dir = &args.data.dir;
     let write_error = || format!("{} cannot be written", dir.display());
     fs::create_dir_all(dir).with_context(write_error)?;
     let (staging, replaced) = (dir.join(STAGING_DIR), dir.join(REPLACED_DIR));
@@ -74,13 +72,13 @@ pub fn unpack(
     }
     let is_empty =
         old.is_empty() && entry_names(&dir.join(OFFSETS_DIR)).with_context(write_error)?.is_empty();
-    if !is_empty && !replace {
+    if !is_empty && !args.replace {
         bail!(
             "{} already holds data: choose another directory with --dir, or replace the data with --replace",
             dir.display()
         );
     }
-    let summary = unpack_to_staging(file, dir, &staging, target).and_then(|summary| {
+    let summary = unpack_to_staging(file, dir, &staging, args).and_then(|summary| {
         let new = broker_dirs(&staging)?;
         if !old.is_empty() && summary.report.has_corrupt_state {
             bail!(
@@ -115,14 +113,14 @@ fn unpack_to_staging(
     file: impl Read,
     dir: &Path,
     staging: &Path,
-    target: &TargetArgs,
+    args: &RestoreArgs,
 ) -> anyhow::Result<RestoreSummary> {
     if staging.exists() {
         fs::remove_dir_all(staging)
             .with_context(|| format!("{} cannot be removed", staging.display()))?;
     }
     fs::create_dir(staging).with_context(|| format!("{} cannot be created", staging.display()))?;
-    let reduced_streams = extract(file, dir, staging, target)
+    let cluster = extract(file, dir, staging, &args.target)
         .context("the backup cannot be unpacked; nothing was changed")?;
     let brokers = broker_dirs(staging)?;
     if brokers.is_empty() {
@@ -140,8 +138,21 @@ fn unpack_to_staging(
     let mut summary = RestoreSummary {
         report: inspect(staging, &brokers)?,
         restored_access: BTreeSet::new(),
-        reduced_streams,
+        reduced_streams: Vec::new(),
     };
+    if let Some(cluster) = cluster {
+        summary.reduced_streams = cluster.reduced_streams;
+        for partition in cluster.missing {
+            summary
+                .report
+                .corruption
+                .add(format!("{partition} is not in the backup, and its readers get an error"));
+        }
+    } else {
+        for broker in &brokers {
+            data_dir::set_restored(&RealDisk, &staging.join(broker), !args.take_over_objects)?;
+        }
+    }
     for broker in &brokers {
         let broker_dir = staging.join(broker);
         ensure_no_live_peers(&broker_dir)?;
@@ -175,20 +186,24 @@ fn sync_dir_all(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Writes the files of either kind of backup to `staging`. Returns [`RestoreSummary::reduced_streams`].
+/// Writes the files of either kind of backup to `staging`. Returns the restore of a cluster, if it is that kind.
 fn extract(
     file: impl Read,
     dir: &Path,
     staging: &Path,
     target: &TargetArgs,
-) -> anyhow::Result<Vec<String>> {
-    let (mut archive, mut reduced_streams) = (Archive::new(GzDecoder::new(file)), Vec::new());
+) -> anyhow::Result<Option<ClusterRestore>> {
+    let mut archive = Archive::new(GzDecoder::new(file));
+    let mut restore = None;
     let mut entries = archive.entries()?.peekable();
     if matches!(entries.peek(), Some(Ok(first)) if *first.path_bytes() == *FIRST_PART.as_bytes()) {
         // `aklight serve` keeps its broker in a subdirectory.
         let is_serve = !target.is_given() && !dir.join(IDENTITY_FILE).exists();
-        reduced_streams =
-            cluster::unpack(entries, &staging.join(if is_serve { "data" } else { "" }), target)?;
+        restore = Some(cluster::unpack(
+            entries,
+            &staging.join(if is_serve { "data" } else { "" }),
+            target,
+        )?);
     } else if target.is_given() {
         bail!("it is a copy of directories, which keeps their brokers: omit --node-id and --peers");
     } else {
@@ -197,7 +212,7 @@ fn extract(
     // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact copy of a
     // corrupt log.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
-    Ok(reduced_streams)
+    Ok(restore)
 }
 
 /// Refuses to restore a broker while another broker of its cluster is running.

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 
 use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
 use aklight_client::{Client, ConnectionPool, HistoryRequest};
+use aklight_common::budget::Budget;
 use aklight_common::{PartitionOffsets, Pattern, Topic, series};
 use aklight_consumer::backtest::{Backtest, BacktestAlert};
 use aklight_consumer::rules::RuleSet;
@@ -180,7 +181,7 @@ async fn replay_query(
         let times = split(&part, step_ms).map(|step| *step.start());
         alerts.extend(
             backtest
-                .process_results((group, rule), times, samples)
+                .process_results((group, rule), times, samples, &Budget::unlimited())
                 .map_err(|error| anyhow!(error))?,
         );
     }

@@ -52,6 +52,7 @@ pub(super) enum ServerMessage {
     /// that continued without one of its patterns would acknowledge records that it has not seen.
     Denied(WireError),
     Subscribed,
+    Stalled(Option<String>),
     SubscriptionRejected(WireError),
     Message(Message),
     AckRejected(WireError),
@@ -159,6 +160,11 @@ impl ConsumerConnection {
     fn classify_reply(&mut self, reply: Reply<'_>) -> Result<ServerMessage, String> {
         let oldest = self.pending.front().copied();
         let message = match (oldest, reply) {
+            (_, Reply::Stalled(reason)) => {
+                let reason =
+                    (!reason.is_empty()).then(|| String::from_utf8_lossy(reason).into_owned());
+                return Ok(ServerMessage::Stalled(reason));
+            }
             (_, reply @ Reply::Message { .. }) => {
                 return Message::from_reply(reply)
                     .map(ServerMessage::Message)

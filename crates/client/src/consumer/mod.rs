@@ -67,6 +67,8 @@ pub enum ConsumerEvent {
     /// connection. After `unauthorized` or `forbidden`, the client logs the reason, connects again and repeats every
     /// request.
     Rejected(WireError),
+    /// The broker cannot read a partition for this reason, or can read it again. No record is skipped.
+    Stalled(Option<String>),
 }
 
 /// The state that a [`Consumer`] and its background task share.
@@ -140,7 +142,7 @@ impl Consumer {
                 Some(ConsumerEvent::Connected { .. }) => return Ok(consumer),
                 Some(ConsumerEvent::Disconnected { reason, .. }) => failures.push(reason),
                 Some(ConsumerEvent::Rejected(error)) => return Err(error.into()),
-                Some(ConsumerEvent::Message(_)) => {
+                Some(ConsumerEvent::Message(_) | ConsumerEvent::Stalled(_)) => {
                     unreachable!("`Connected` precedes every record")
                 }
                 None => return Err(ClientError::Closed),
@@ -171,7 +173,12 @@ impl Consumer {
             match self.next().await.ok_or(ClientError::Closed)? {
                 ConsumerEvent::Message(message) => return Ok(message),
                 ConsumerEvent::Rejected(error) => return Err(error.into()),
-                ConsumerEvent::Connected { .. } | ConsumerEvent::Disconnected { .. } => {}
+                ConsumerEvent::Stalled(Some(reason)) => {
+                    tracing::warn!(reason, "the broker cannot deliver some records")
+                }
+                ConsumerEvent::Connected { .. }
+                | ConsumerEvent::Disconnected { .. }
+                | ConsumerEvent::Stalled(None) => {}
             }
         }
     }

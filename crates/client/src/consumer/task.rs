@@ -250,6 +250,9 @@ impl ConsumerTask {
                 self.shared.acks.lock().confirm();
             }
             ServerMessage::Denied(error) => return Err(self.report_denial(error)),
+            ServerMessage::Stalled(reason) => {
+                self.pending.push_back(ConsumerEvent::Stalled(reason))
+            }
             ServerMessage::Alive => self.dialer.on_progress(),
             // The rejection is temporary, so the connection is ended. The task reconnects after a backoff and sends the
             // acknowledgements again.

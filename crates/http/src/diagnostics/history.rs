@@ -58,6 +58,25 @@ pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
     by_broker.into_iter().map(finding).collect()
 }
 
+/// Describes acknowledged samples that the history does not have as they were sent.
+pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Finding {
+    let text = match reason {
+        "conflict" => format!(
+            "{count} samples of {source} are not in the history, which has another value for their time: check whether two senders use this name"
+        ),
+        "expired" => format!(
+            "{count} records of {source} are older than the history's retention: check the sender's clock"
+        ),
+        "replaced_time" => format!(
+            "{count} records of {source} have the time of their arrival in the history, because their ts is not a plausible time: check the sender's clock"
+        ),
+        _ => format!(
+            "{count} records of {source} have samples that are not valid, and are not in the history"
+        ),
+    };
+    Finding::note("history", text)
+}
+
 /// Finds the permissions for single metrics. One record holds a whole scrape, so they no longer have an effect.
 pub(super) fn check_permissions(accounts: &Value) -> Vec<Finding> {
     let narrow = elements(accounts).iter().flat_map(|account| {

@@ -78,6 +78,7 @@ pub(crate) async fn handler(
     let alive = diagnostics.cluster.brokers.iter().filter(|it| it.state == BrokerState::Alive);
     metrics.retain(|(broker, ..)| alive.clone().any(|it| it.id.to_string() == *broker));
     findings.extend(history::check_stores(&metrics));
+    findings.extend(irregular_samples(&store).await.unwrap_or_default());
     findings.extend(check_transactions(&store.transactions()?));
     if store.principal().acl()?.has_any(aklight_auth::Permission::Admin) {
         for kind in [AccountKind::Key, AccountKind::User] {
@@ -129,6 +130,7 @@ async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)
         let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
         let query = PromqlQuery::parse(
             r#"{job="aklight",__name__=~"aklight_series_.+|aklight_object_store_failing"}"#,
+            reader.budget(),
         )?;
         let series = query.range_query(steps, reader, &mut Annotations::default())?;
         let metrics = series.iter().filter_map(|series| {
@@ -140,6 +142,34 @@ async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)
             ))
         });
         Ok(metrics.collect())
+    });
+    read.await
+}
+
+/// Returns a finding for each source of which the history has not stored a sample as it was sent, within the last day.
+async fn irregular_samples(store: &StoreHandle) -> Result<Vec<Finding>, Problem> {
+    const COUNTER: &str = r#"aklight_series_irregular_samples_total{job="aklight"}"#;
+
+    let read = store.query("http", |reader| {
+        // A counter begins with its first event, which `increase` would miss. Each replica counts the same samples.
+        let text = format!(
+            "max by (source, reason) (({COUNTER} - {COUNTER} offset 1d) >= 0 or {COUNTER}) > 0"
+        );
+        let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
+        let series = PromqlQuery::parse(&text, reader.budget())?.range_query(
+            steps,
+            reader,
+            &mut Annotations::default(),
+        )?;
+        let findings = series.iter().filter_map(|series| {
+            let count = series.values.first()?.as_ref()?.float()?;
+            Some(history::describe_irregular(
+                series.labels.get("source"),
+                series.labels.get("reason"),
+                count,
+            ))
+        });
+        Ok(findings.collect())
     });
     read.await
 }

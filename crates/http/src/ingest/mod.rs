@@ -5,13 +5,15 @@
 pub(super) mod otlp;
 pub(super) mod remote_write;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::budget::{Budget, DEPTH_MAX};
 use aklight_store::StoreHandle;
 use aklight_store::account_semaphore::AccountSemaphore;
 use aklight_store::history::{Point, RejectedPoints, SampleBatch};
 use axum::http::StatusCode;
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use otlp::StartTimes;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tokio::time::timeout;
@@ -34,9 +36,6 @@ const DECODED_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of messages and strings in a body. An empty message takes two bytes in the body, but over a
 /// hundred bytes in memory.
 const FIELDS_MAX: usize = 1_000_000;
-
-/// The nesting depth up to which fields are counted. prost rejects messages that are nested more deeply.
-const NESTING_MAX: usize = 100;
 
 /// The state that all OTLP and remote write requests share.
 pub(super) struct IngestState {
@@ -63,12 +62,19 @@ async fn store(
         timeout(QUEUE_TIMEOUT, state.ingest.permits.acquire(store.principal().name())).await;
     let permit = permit
         .map_err(|_| Problem::unavailable("too many concurrent ingest requests: try again"))?;
-    // The task continues if the client disconnects, so the permit is held until the store is done.
-    let task = tokio::spawn(async move {
-        let _permit = permit;
-        store.store_samples(decode).await
-    });
-    task.await.map_err(|_| Problem::shutting_down())?
+    // The decoder notices only after a moment that the client has left, so it holds the permit too.
+    let permit = Arc::new(permit);
+    let decoder_permit = permit.clone();
+    let decode = move |batch: &mut SampleBatch| {
+        let _permit = &decoder_permit;
+        decode(batch)
+    };
+    store.store_samples(decode).await
+}
+
+/// Fails unless the budget has this many bytes left for a message that is freed before the next one is decoded.
+fn check_memory(budget: &Budget, bytes: usize) -> Result<(), Problem> {
+    budget.child(usize::MAX).charge(bytes).map_err(|_| too_large())
 }
 
 /// Adds the points of one series to a batch.
@@ -88,15 +94,11 @@ fn too_large() -> Problem {
 /// Fails if a protobuf request would take too much memory when it is decoded.
 fn check_size(bytes: &[u8]) -> Result<(), Problem> {
     // The fields of a short body are not counted. Each takes at least two bytes, so they cannot exceed the limit.
-    if bytes.len() > 2 * FIELDS_MAX && count_fields(bytes, NESTING_MAX) > FIELDS_MAX {
+    if bytes.len() > 2 * FIELDS_MAX && count_fields(bytes, DEPTH_MAX) > FIELDS_MAX {
         Err(too_large())
     } else {
         Ok(())
     }
-}
-
-fn decode_request<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Problem> {
-    check_size(&bytes).and_then(|()| decode(bytes))
 }
 
 fn decode<M: prost::Message + Default>(bytes: impl Buf) -> Result<M, Problem> {

@@ -21,10 +21,13 @@ use histogram::WireHistogram;
 use parking_lot::Mutex;
 use prost::Message;
 
-use super::{DECODED_BYTES_MAX, check_size, decode, next_field, too_large};
+use super::{DECODED_BYTES_MAX, check_memory, check_size, decode, next_field, too_large};
 use crate::body::header_text;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
+
+/// The memory for decoding a bucket of a histogram, which may take one byte in a body.
+const BUCKET_BYTES: usize = 32;
 
 #[derive(Message)]
 struct Sample {
@@ -59,6 +62,7 @@ struct RequestDecoder<'a, 'b> {
     /// The labels and the points of the current series.
     labels: Vec<(&'a str, &'a str)>,
     points: Vec<Point>,
+    points_bytes: usize,
     /// Why the current series is refused, if it is.
     error: Option<String>,
     /// The number of points so far, and the ordinals of those that are histograms.
@@ -127,6 +131,7 @@ fn add_samples(
         batch,
         labels: Vec::new(),
         points: Vec::new(),
+        points_bytes: 0,
         error: None,
         count: 0,
         histograms: Vec::new(),
@@ -190,6 +195,7 @@ impl<'a> RequestDecoder<'a, '_> {
     }
 
     fn add_series_2(&mut self, series: &[u8], symbols: &[Option<&'a str>]) -> Result<(), Problem> {
+        check_memory(&self.batch.budget, series.len() * 2 * size_of::<u32>())?;
         let SeriesReferences { labels, metadata } = decode(series)?;
         let (pairs, []) = labels.as_chunks() else {
             return Err(Problem::bad_request("a series has an odd number of label references"));
@@ -237,6 +243,14 @@ impl<'a> RequestDecoder<'a, '_> {
     }
 
     fn push_point(&mut self, content: &[u8], is_histogram: bool) -> Result<(), Problem> {
+        self.points_bytes += 2 * size_of::<Point>();
+        if is_histogram {
+            self.points_bytes += size_of::<WireHistogram>() + content.len() * BUCKET_BYTES;
+        }
+        if self.points_bytes > self.batch.budget.bytes_left() {
+            return Err(too_large());
+        }
+
         let (ms, value) = if is_histogram {
             self.histograms.push(self.count);
             decode::<WireHistogram>(content)?.into_sample()
@@ -266,6 +280,7 @@ impl<'a> RequestDecoder<'a, '_> {
         let is_accepted = self.batch.rejections.count() - rejected < self.points.len();
         self.labels.clear();
         self.points.clear();
+        self.points_bytes = 0;
         Ok(is_accepted.then_some(name))
     }
 }

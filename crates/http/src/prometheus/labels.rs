@@ -35,6 +35,7 @@ endpoint!(
 
 /// Writes the sorted union of what `find` returns for each `match[]`, in the range from `start` to `end`.
 fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
+    reader: &HistoryReader,
     params: &QueryParams,
     out: &mut Vec<u8>,
     find: impl Fn(&[Matcher], RangeInclusive<i64>) -> Result<I, StoreError>,
@@ -43,7 +44,8 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
     let [start, end] = [("start", i64::MIN), ("end", i64::MAX)].map(|(name, default)| {
         params.time(name).map(|ms| ms.unwrap_or(default).clamp(0, i64::MAX / 2))
     });
-    let (range, mut selectors, mut found) = (start?..=end?, params.selectors()?, BTreeSet::new());
+    let (range, mut selectors, mut found) =
+        (start?..=end?, params.selectors(reader.budget())?, BTreeSet::new());
     selectors.resize_with(selectors.len().max(1), Vec::new);
     for matchers in &selectors {
         found.extend(find(matchers, range.clone())?);
@@ -60,11 +62,11 @@ fn put_series(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     required("match[]", params.get_all("match[]").next())?;
-    put_union(params, out, |matchers, range| reader.series(matchers, range))
+    put_union(reader, params, out, |matchers, range| reader.series(matchers, range))
 }
 
 fn put_names(reader: &HistoryReader, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
-    put_union(params, out, |matchers, range| reader.label_texts(None, matchers, range))
+    put_union(reader, params, out, |matchers, range| reader.label_texts(None, matchers, range))
 }
 
 fn put_values(
@@ -74,7 +76,9 @@ fn put_values(
 ) -> Result<(), Error> {
     let name = params.get_all("name").next().unwrap_or_default();
     let name = unescape_name(name).unwrap_or_else(|| name.to_owned());
-    put_union(params, out, |matchers, range| reader.label_texts(Some(&name), matchers, range))
+    put_union(reader, params, out, |matchers, range| {
+        reader.label_texts(Some(&name), matchers, range)
+    })
 }
 
 /// Decodes a name such as `U__a_2e_b`, which stands for `a.b` in a path. Returns `None` if it does not have that form.

@@ -1,5 +1,6 @@
 //! Reads the parameters of a request. The types below [`QueryParams`] describe them for OpenAPI.
 
+use aklight_common::budget::Budget;
 use aklight_promql::{Error, LOOKBACK_MS, Matcher, Query, duration_ms};
 
 /// The maximum number of `match[]` parameters. The index is searched once for each.
@@ -24,13 +25,13 @@ impl QueryParams {
         self.get_all(name).next().map(|text| parse(text).ok_or_else(invalid)).transpose()
     }
 
-    pub(super) fn query(&self) -> Result<Query, Error> {
+    pub(super) fn query(&self, budget: &Budget) -> Result<Query, Error> {
         self.parse_param("lookback_delta", "5m, because no other value is supported", |text| {
             parse_seconds(text)
                 .or_else(|| duration_ms(text))
                 .filter(|ms| [0, LOOKBACK_MS].contains(ms))
         })?;
-        Query::parse(required("query", self.get_all("query").next())?)
+        Query::parse(required("query", self.get_all("query").next())?, budget)
     }
 
     /// Returns a time in Unix milliseconds.
@@ -55,7 +56,7 @@ impl QueryParams {
     }
 
     /// Returns the matchers of each `match[]`.
-    pub(super) fn selectors(&self) -> Result<Vec<Vec<Matcher>>, Error> {
+    pub(super) fn selectors(&self, budget: &Budget) -> Result<Vec<Vec<Matcher>>, Error> {
         if self.get_all("match[]").count() > SELECTORS_MAX {
             return Err(Error::Invalid(format!(
                 "a request must have at most {SELECTORS_MAX} match[] parameters"
@@ -64,7 +65,7 @@ impl QueryParams {
         let invalid =
             || Error::Invalid("match[] must be a selector, as in up{job=\"web\"}".to_owned());
         self.get_all("match[]")
-            .map(|text| Query::parse(text)?.into_matchers().ok_or_else(invalid))
+            .map(|text| Query::parse(text, budget)?.into_matchers().ok_or_else(invalid))
             .collect()
     }
 }

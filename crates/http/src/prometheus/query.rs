@@ -43,7 +43,7 @@ fn instant_query(
 ) -> Result<(), Error> {
     let (ms, limit) = (params.time("time")?.unwrap_or(reader.now_ms()), params.limit()?);
     let mut annotations = Annotations::default();
-    match params.query()?.instant_query(ms, reader, &mut annotations)? {
+    match params.query(reader.budget())?.instant_query(ms, reader, &mut annotations)? {
         QueryResult::Scalar(value) => {
             put_result(out, "scalar", |out| put_point(out, ms, &value.into()))
         }
@@ -86,7 +86,7 @@ fn range_query(
     let (start_ms, step_ms) = (start_ms?, required("step", params.step()?)?);
     let (steps, mut annotations) =
         (EvalSteps::new(start_ms, end_ms?, step_ms)?, Annotations::default());
-    let series = params.query()?.range_query(steps, reader, &mut annotations)?;
+    let series = params.query(reader.budget())?.range_query(steps, reader, &mut annotations)?;
     let series = truncated(series, params.limit()?, &mut annotations);
     let points = series.iter().map(|it| {
         (0..)

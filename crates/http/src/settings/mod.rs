@@ -215,11 +215,13 @@ pub(crate) async fn put(
         read_secret_json(&headers, &body, "the fields of the setting")?;
     let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
     validate::complete(kind, &mut fields, old.as_ref());
-    let (checked_name, checked) = (name.clone(), Value::from(fields.clone()));
-    let check = aklight_store::spawn_blocking(move || {
-        validate::check(kind, &checked_name, &checked, &state.clock)
+    let checked_name = name.clone();
+    let checked = Value::from(fields.clone());
+    // Compiling a rule is as expensive as a query.
+    let check = store.query("http", move |_| {
+        validate::check(kind, &checked_name, &checked, &state.clock).map_err(Problem::from)
     });
-    check.await.map_err(|_| Problem::shutting_down())??;
+    check.await?;
     if kind == SettingKind::Targets {
         let host = fields.get("host").and_then(Value::as_str).unwrap_or_default();
         let hosts = latest_json(&store, &["metrics/docker/+/cpu"]).await?;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use aklight_common::budget::Budget;
 use aklight_common::record::Record;
 use aklight_common::{PartitionOffsets, Pattern, Topic};
 use aklight_consumer::preview::{FiringPeriod, QuerySample, RulePreview};
@@ -78,15 +79,17 @@ pub(crate) async fn handler(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<PreviewResponse>, Problem> {
-    let PreviewRequest { mut rule } = read_secret_json(&headers, &body, "the field rule")?;
-    rule.retain(|key, value| !value.is_null() && *value != "" && key != "enabled");
-    let rules = stored::parse("preview", &rule.into())?;
-    let (to, handle) = (store.now_us() / 1000, store.clone());
+    let to = store.now_us() / 1000;
+    let handle = store.clone();
     let preview = store.query("http", move |reader| {
+        let PreviewRequest { mut rule } = read_secret_json(&headers, &body, "the field rule")?;
+        rule.retain(|key, value| !value.is_null() && *value != "" && key != "enabled");
+        let rules = stored::parse("preview", &rule.into())?;
+
         let response =
             PreviewResponse { from: to.saturating_sub(WEEK_MS), to, ..PreviewResponse::default() };
         let mut run = PreviewRun {
-            preview: RulePreview::new(rules.clone()),
+            preview: RulePreview::new(rules.clone(), reader.budget().clone()),
             response,
             deadline: Instant::now() + TIME_BUDGET,
         };
@@ -125,7 +128,7 @@ impl PreviewRun {
         if has_history {
             self.replay_samples(reader, pattern)
         } else {
-            self.replay_records(store, pattern)
+            self.replay_records(store, pattern, reader.budget())
         }
     }
 
@@ -135,7 +138,7 @@ impl PreviewRun {
         expr: &str,
         step_ms: u64,
     ) -> Result<(), Problem> {
-        let (query, to) = (Query::parse(expr)?, self.response.to);
+        let (query, to) = (Query::parse(expr, reader.budget())?, self.response.to);
         let first_day_ms =
             reader.days()?.first().map_or(to, |day| day.max(&0).cast_unsigned() * 86_400_000);
         let mut start_ms = self.response.from.max(first_day_ms).next_multiple_of(step_ms);
@@ -154,7 +157,10 @@ impl PreviewRun {
                 step_ms.cast_signed(),
             )?;
             let mut samples = Vec::new();
+            let step_budget = reader.budget().child(usize::MAX);
             for series in query.range_query(steps, reader, &mut Annotations::default())? {
+                let bytes = series.values.iter().flatten().count() * 2 * size_of::<QuerySample>();
+                step_budget.charge(bytes).map_err(aklight_promql::Error::from)?;
                 let values = steps
                     .times()
                     .zip(series.values)
@@ -215,7 +221,7 @@ impl PreviewRun {
             reader.rows(&pattern, start_ms.max(from)..=to, &PartitionOffsets::default())?.read(
                 &mut |_, ms, payload| {
                     self.preview.process_sample(&topic, ms.cast_unsigned(), payload);
-                    true
+                    reader.budget().check().is_ok()
                 },
             )?;
             self.preview.end_topic(self.response.to);
@@ -224,7 +230,12 @@ impl PreviewRun {
         Ok(())
     }
 
-    fn replay_records(&mut self, store: &StoreHandle, pattern: &Pattern) -> Result<(), Problem> {
+    fn replay_records(
+        &mut self,
+        store: &StoreHandle,
+        pattern: &Pattern,
+        budget: &Budget,
+    ) -> Result<(), Problem> {
         let period = self.response.from * 1000..u64::MAX;
         let (mut by_topic, mut bytes) = (BTreeMap::<String, Vec<_>>::new(), 0);
         let mut reader =
@@ -247,9 +258,10 @@ impl PreviewRun {
         for (name, mut records) in by_topic {
             let topic = Topic::new(&name).map_err(|error| FieldError::new("match", error))?;
             records.sort_by_key(|(ms, _)| *ms);
-            records
-                .iter()
-                .for_each(|(ms, payload)| self.preview.process_sample(&topic, *ms, payload));
+            for (ms, payload) in &records {
+                budget.check().map_err(aklight_promql::Error::from)?;
+                self.preview.process_sample(&topic, *ms, payload);
+            }
             self.preview.end_topic(self.response.to);
         }
         Ok(())

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
+use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
 use aklight_consumer::notify::ChannelArgs;
 use aklight_consumer::notify::sender::RetryPolicy;
+use aklight_consumer::rules::query::RULE_BYTES_MAX;
 use aklight_consumer::rules::stored;
 use aklight_protocol::api::{
     ChannelSetting, ChartSetting, FieldError, RetentionSetting, SettingKind, SettingView,
@@ -88,7 +90,7 @@ pub(super) fn check(
         SettingKind::Targets => check_target(&parse(fields)?),
         SettingKind::Charts => {
             let ChartSetting { title, expr } = parse(fields)?;
-            let query = aklight_promql::Query::parse(&expr)
+            let query = aklight_promql::Query::parse(&expr, &Budget::from_bytes(RULE_BYTES_MAX))
                 .map_err(|error| FieldError::new("expr", error))?;
             if !query.has_values_over_time() {
                 Err(FieldError::new("expr", "the result must be a scalar or an instant vector"))

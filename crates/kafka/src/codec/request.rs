@@ -159,6 +159,7 @@ pub enum Request<'a> {
     Produce {
         transactional_id: Option<&'a str>,
         acks: i16,
+        timeout_ms: i32,
         topics: TopicList<'a, ProducePartition<'a>>,
     },
     Fetch(FetchRequest<'a>),
@@ -305,9 +306,9 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     Some(match key {
         ApiKey::Produce => {
             let transactional_id = r.since(3, Decoder::nullable_string)?;
-            let (acks, _timeout) = (r.i16()?, r.i32()?);
+            let (acks, timeout_ms) = (r.i16()?, r.i32()?);
             let topics = r.list(|r| topic(r, produce_partition))?;
-            Request::Produce { transactional_id, acks, topics }
+            Request::Produce { transactional_id, acks, timeout_ms, topics }
         }
         ApiKey::Fetch => Request::Fetch(decode_fetch(r)?),
         ApiKey::ListOffsets => {

@@ -5,6 +5,7 @@ mod queries;
 
 use std::cell::Cell;
 
+use aklight_common::budget::Budget;
 use aklight_common::sample::{ChunkInfo, Summary};
 use aklight_promql::{Error, Querier, Sample, SelectRequest, Series, SeriesChunks, SeriesVisitor};
 
@@ -14,7 +15,7 @@ struct MemoryQuerier<'a> {
     /// The samples of each series are ordered by time.
     series: &'a [Series],
     chunk_samples: usize,
-    bytes: Cell<usize>,
+    budget: Budget,
     has_read_histogram: Cell<bool>,
 }
 
@@ -23,7 +24,12 @@ struct Chunks<'a>(Vec<&'a [Sample]>, Vec<ChunkInfo>);
 impl<'a> MemoryQuerier<'a> {
     /// Creates a querier whose chunks have this many samples, and summaries where they can.
     fn new(series: &'a [Series], chunk_samples: usize) -> Self {
-        Self { series, chunk_samples, bytes: Cell::new(0), has_read_histogram: Cell::new(false) }
+        Self {
+            series,
+            chunk_samples,
+            budget: Budget::from_bytes(BYTES_MAX),
+            has_read_histogram: Cell::new(false),
+        }
     }
 }
 
@@ -60,12 +66,7 @@ impl Querier for MemoryQuerier<'_> {
         })
     }
 
-    fn charge(&self, bytes: usize) -> Result<(), Error> {
-        self.bytes.set(self.bytes.get() + bytes);
-        if self.bytes.get() > BYTES_MAX {
-            Err(Error::Failed("too much memory".to_owned()))
-        } else {
-            Ok(())
-        }
+    fn budget(&self) -> &Budget {
+        &self.budget
     }
 }

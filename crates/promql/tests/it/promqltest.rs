@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use aklight_common::budget::Budget;
 use aklight_common::histogram::{CUSTOM_SCHEMA, Histogram, ResetHint};
 use aklight_common::labels::{Labels, NAME, parse_text};
 use aklight_common::sample::{STALE, Value};
@@ -217,7 +218,7 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
     let (annotations, mut expected_text) = (&mut Annotations::default(), None);
     let series = |labels, value| Series { labels, samples: vec![Sample { ms: first_ms, value }] };
     let mut run = || -> Result<Vec<Series>, Error> {
-        let query = Query::parse(text)?;
+        let query = Query::parse(text, &Budget::unlimited())?;
         if is_range {
             let steps = EvalSteps::new(first_ms, parse_ms(words[5]), step_ms)?;
             let samples = |values| {

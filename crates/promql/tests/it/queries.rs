@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
 use aklight_common::sample::{STALE, Value};
 use aklight_promql::{
@@ -35,11 +36,17 @@ static SERIES: LazyLock<Vec<Series>> = LazyLock::new(|| {
 
 fn query_now(query: &str) -> Result<Vec<(Labels, Value)>, Error> {
     let querier = MemoryQuerier::new(&SERIES, 4);
-    Ok(match Query::parse(query)?.instant_query(NOW_MS, &querier, &mut Annotations::default())? {
-        QueryResult::Scalar(value) => vec![(Labels::default(), value.into())],
-        QueryResult::Vector(results) => results,
-        other => panic!("{other:?}"),
-    })
+    Ok(
+        match Query::parse(query, &querier.budget)?.instant_query(
+            NOW_MS,
+            &querier,
+            &mut Annotations::default(),
+        )? {
+            QueryResult::Scalar(value) => vec![(Labels::default(), value.into())],
+            QueryResult::Vector(results) => results,
+            other => panic!("{other:?}"),
+        },
+    )
 }
 
 #[test]
@@ -73,7 +80,10 @@ fn results_match_prometheus() {
 #[test]
 fn each_step_of_a_range_query_over_summaries_equals_the_instant_query_over_samples() {
     let steps = EvalSteps::new(FIRST_MS - 20_000, NOW_MS + 400_000, 20_000).expect("valid");
-    for query in SCRIPT.lines().filter_map(|line| Query::parse(line.strip_prefix("query ")?).ok()) {
+    for query in SCRIPT
+        .lines()
+        .filter_map(|line| Query::parse(line.strip_prefix("query ")?, &Budget::unlimited()).ok())
+    {
         let run = |steps, chunk_samples| {
             query.range_query(
                 steps,
@@ -115,10 +125,11 @@ fn a_hostile_query_gets_an_error() {
             format!(
                 "label_replace(label_replace(vector(1), 'a', '{}', '', ''), 'b', '', 'a', '{}')",
                 "a".repeat(16_000),
-                "b".repeat(4000)
+                "b?".repeat(4000)
             ),
-            "too long for such a long label",
+            "too long for such a long text",
         ),
+        (format!("a{{b=~'(?i)[a{}]'}}", "&&a".repeat(80)), "too large"),
         (format!("({})[1d:1s]", nested("absent(a) or (", ")", 60)), "too much memory"),
         ("temperature[1000y:1ms]".to_owned(), "over 100000 steps"),
         ("temperature[9999999999999999999y]".to_owned(), "is not a number, or a duration"),

@@ -95,6 +95,9 @@ pub enum Reply<'a> {
     },
     /// The reply to a PING. It confirms that all earlier commands of the connection are done.
     Pong(&'a [u8]),
+    /// `STALLED|reason`: not a reply, but sent to a subscriber when a partition's records cannot be read. The reason has no
+    /// `|` and no control character. It is empty when the records are delivered again.
+    Stalled(&'a [u8]),
     /// A line of the reply to QUERY, HISTORY, DAYS or DIGEST.
     Row {
         /// The series or the topic.
@@ -165,6 +168,7 @@ impl<'a> Reply<'a> {
                 put_escaped(out, payload);
             }
             Self::Pong(token) => put_fields(out, &[b"PONG", token]),
+            Self::Stalled(reason) => put_fields(out, &[b"STALLED", reason]),
             Self::Time(ms) => {
                 out.extend_from_slice(b"TIME");
                 put_number(out, *ms);
@@ -253,6 +257,7 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             payload: unescape(parts.next()?).ok()?,
         },
         b"PONG" => Reply::Pong(parts.next()?),
+        b"STALLED" => Reply::Stalled(parts.next()?),
         b"TIME" => Reply::Time(parse_u64(parts.next()?)?),
         b"BYE" => Reply::Bye,
         b"ERR" => {

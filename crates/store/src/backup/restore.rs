@@ -13,11 +13,14 @@ use aklight_log::Disk;
 use aklight_log::disk::{remove_if_exists, write_all_at};
 
 use super::{
-    BackupHeader, FIRST_PART, LAST_PART, METADATA_PART, decode, read_metadata, transactions_version,
+    BackupHeader, FIRST_PART, LAST_PART, METADATA_PART, decode, describe_partition, read_metadata,
+    transactions_version,
 };
+use crate::base::BaseDir;
 use crate::data_dir::DataDir;
 use crate::metadata::{BrokerInfo, check_format_version};
 use crate::partition::localized_state;
+use crate::partition::lost::create_lost_partition;
 use crate::read::backup::{BackupEntry, PartitionManifest};
 use crate::replication::{LogRestorer, Peer, ReplicatedStateMachine, state_of_checkpoint};
 use crate::streams::StreamTable;
@@ -38,6 +41,8 @@ pub struct ClusterRestore {
     current: Option<(PartitionId, LogRestorer)>,
     /// The streams whose replication factor is higher than the number of brokers, and is reset to the default.
     pub reduced_streams: Vec<String>,
+    /// The partitions that the backup does not have. Their records are recorded as lost.
+    pub missing: Vec<String>,
     /// Whether the last part has been added.
     pub is_complete: bool,
 }
@@ -72,6 +77,7 @@ impl ClusterRestore {
             transactions_version: 0,
             current,
             reduced_streams,
+            missing: Vec::new(),
             is_complete,
         }
     }
@@ -136,10 +142,24 @@ impl ClusterRestore {
         let id = PartitionId(id.parse().map_err(|_| invalid(part))?);
         let is_member = |peer: &&Peer| streams.is_replica(id, peer.id);
         let members: Vec<_> = self.peers.iter().filter(is_member).cloned().collect();
+        if rest == ["missing"] {
+            self.missing.push(describe_partition(streams, id));
+        }
         if !streams.is_replica(id, self.broker) {
             return Ok(());
         }
         match (rest, self.current.as_ref().filter(|(current, _)| *current == id)) {
+            (["missing"], _) => {
+                self.current.take().map(|(_, log)| log.finish()).transpose()?;
+                self.remove_partition(id)?;
+                let dir = BaseDir::local(self.disk.clone(), self.partition_dir(id));
+                create_lost_partition(
+                    dir,
+                    &members,
+                    serde_json::from_slice(bytes)?,
+                    self.clock.clone(),
+                )
+            }
             (["manifest"], _) => {
                 self.current.take().map(|(_, log)| log.finish()).transpose()?;
                 self.remove_partition(id)?;

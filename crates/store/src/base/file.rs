@@ -104,9 +104,10 @@ impl ObjectMeta {
         format!("{first:020}-{}-{:08x}{BASE_FILE_SUFFIX}", self.term, self.crc)
     }
 
-    /// Returns the term in the name of an object with records.
-    pub fn term_of(name: &str) -> Option<u64> {
-        name.strip_suffix(BASE_FILE_SUFFIX)?.split('-').nth(1)?.parse().ok()
+    /// Returns the first offset and the term in the name of an object with records.
+    pub fn parse_name(name: &str) -> Option<(u64, u64)> {
+        let mut parts = name.strip_suffix(BASE_FILE_SUFFIX)?.split('-');
+        Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
     }
 }
 
@@ -232,6 +233,11 @@ impl BaseFile {
         }
     }
 
+    /// Whether the records are in an object whose local index is missing or corrupt, and must be downloaded again.
+    pub const fn lacks_index(&self) -> bool {
+        self.stored.object.is_some() && self.file.is_err()
+    }
+
     /// Reads the content of the local file from the end of its object.
     pub fn download_footer(dir: &BaseDir, stored: StoredFile) -> io::Result<Bytes> {
         let object = stored.object.ok_or_else(|| invalid_data("the file has no object"))?;
@@ -288,7 +294,7 @@ impl BaseFile {
             file: self.stored.to_snapshot_file(),
             resume: Offset(resume),
             is_recorded_loss: false,
-            is_remote: self.stored.object.is_some() && self.file.is_ok(),
+            is_remote: self.stored.object.is_some(),
             cause,
         };
         let copy = |cause: &io::Error| io::Error::new(cause.kind(), cause.to_string());
@@ -515,6 +521,13 @@ impl<W: Write> BaseFileWriter<W> {
             None => drop(self.footer.topics.insert(record.topic.to_owned(), summary(1))),
         }
         Ok(())
+    }
+
+    /// Like [`Self::push_loss`], for records that retention treats as written at `time_us`.
+    pub fn push_loss_at(&mut self, offsets: Range<Offset>, time_us: u64) -> io::Result<()> {
+        self.finish_block()?;
+        self.last_time_us = time_us;
+        self.push_loss(offsets)
     }
 
     /// Records that the records at these offsets are lost.

@@ -19,12 +19,13 @@ use crate::read::barrier::{SHORT_READ_TIMEOUT, confirm_replicas};
 use crate::read::lag::CountQuery;
 use crate::read::queries::{
     BarrierQuery, BatchesQuery, LossQuery, OffsetForTimeQuery, RecordsQuery, ReleaseRetainedQuery,
-    RetainedQuery, TimeRangeQuery, TopicsQuery,
+    ReplicaStartQuery, RetainedQuery, TimeRangeQuery, TopicsQuery,
 };
 use crate::replication::{MESSAGE_BYTES_MAX, PeerError};
 use crate::series::limits::SeriesLimiter;
 use crate::series::queries::{
-    DaysQuery, LabelTextsQuery, RecentSamplesQuery, SampleAtQuery, SelectQuery, StoredSeriesQuery,
+    DaysQuery, LabelTextsQuery, LabelValuesQuery, RecentSamplesQuery, SampleAtQuery, SelectQuery,
+    StoredSeriesQuery,
 };
 
 /// Handles a request of the kind `Query`.
@@ -51,6 +52,7 @@ fn decode_query(name: &str, bytes: &[u8]) -> Result<Box<dyn ErasedQuery>, PeerEr
     }
     dispatch!(
         BarrierQuery,
+        ReplicaStartQuery,
         BatchesQuery,
         RecordsQuery,
         TopicsQuery,
@@ -69,6 +71,7 @@ fn decode_query(name: &str, bytes: &[u8]) -> Result<Box<dyn ErasedQuery>, PeerEr
     dispatch!(
         DaysQuery,
         LabelTextsQuery,
+        LabelValuesQuery,
         SelectQuery,
         RecentSamplesQuery,
         SampleAtQuery,

@@ -5,22 +5,24 @@
 //! ```
 //!
 //! A connection normally releases its state itself. Otherwise its broker does so, for example after a restart. The
-//! leader of the metadata takes all other steps. A will (as in MQTT) is written before it is removed from the state, so
-//! after a crash it may be written twice.
+//! leader of the metadata takes all other steps. A will (as in MQTT) is written before it is removed from the state. Its
+//! sequence number keeps it from being stored twice.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::BrokerId;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::StoreError;
 use crate::metadata::{ClientState, ClientStateChange, MetadataCommand, StateOwner, Will};
 use crate::read::barrier::READ_TIMEOUT;
 use crate::replication::Role;
 use crate::store::Store;
-use crate::writer::{BatchWriter, may_write_record};
+use crate::writer::BatchWriter;
 
 /// The interval between rounds. Wills and sessions are timed in whole seconds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,8 +40,12 @@ const GRACE_MAX: Duration = Duration::from_hours(48);
 
 /// Periodically releases and deletes saved states and stores wills.
 pub async fn expire_client_states(store: Arc<Store>) {
-    let mut reaper =
-        ClientStateReaper { store: &store, dead_rounds: BTreeMap::new(), expired: HashMap::new() };
+    let mut reaper = ClientStateReaper {
+        store: &store,
+        dead_rounds: BTreeMap::new(),
+        expired: HashMap::new(),
+        publishing: BTreeMap::new(),
+    };
     loop {
         sleep(CHECK_INTERVAL).await;
         if let Err(error) = reaper.run_round().await {
@@ -48,26 +54,84 @@ pub async fn expire_client_states(store: Arc<Store>) {
     }
 }
 
-/// Publishes wills. A will that the cluster refuses, for example because its queue or its stream is full, is reported
-/// and dropped.
+/// Publishes wills. A will that the cluster refuses, for example because its account may no longer write it or its stream is
+/// full, is reported and dropped.
 ///
 /// # Errors
-/// When it is not certain that the other wills are stored.
+/// When it is not certain that the other wills are stored. The call can be repeated.
 pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), StoreError> {
-    let mut writer = BatchWriter::new(store.clone(), None);
-    let report = |error: StoreError| {
-        store.events.warn("will", format!("the will of a client is not stored: {error}"));
-    };
-    for will in wills {
-        if let Some(Err(error)) = will.with_record(|record| writer.add_by_topic(record)) {
-            report(error);
+    let drop_unless_temporary = |error: StoreError| match error {
+        StoreError::Unavailable(_) | StoreError::Unknown(_) => Err(error),
+        // A stream can stay full for ever, and retries would block the client's session.
+        _ => {
+            store.events.warn("will", format!("the will of a client is not stored: {error}"));
+            Ok(())
         }
+    };
+
+    let mut writers = Vec::new();
+    for wills in wills.chunk_by(|one, next| one.account == next.account) {
+        let mut principal = None;
+        if let Some(account) = &wills[0].account {
+            principal = store.authenticator().deferred_principal(account)?;
+            if principal.is_none() {
+                store.events.warn(
+                    "will",
+                    format!("the will of a client is not stored, because {account} was deleted"),
+                );
+                continue;
+            }
+        }
+
+        let mut writer = BatchWriter::new(store.clone(), principal);
+        for will in wills {
+            if let Some(Err(error)) = will.with_record(|record| writer.add_by_topic(record)) {
+                drop_unless_temporary(error)?;
+            }
+        }
+        writers.push(writer);
     }
-    for (_, error) in writer.flush_by_topic().await {
-        match error {
-            // A stream can stay full for ever. Retries would repeat the other wills, and block the client's session.
-            StoreError::Busy(_) => report(error),
-            _ => return Err(error),
+
+    let flushes: Vec<_> = writers.iter_mut().map(BatchWriter::flush_by_topic).collect();
+    join_all(flushes)
+        .await
+        .into_iter()
+        .flatten()
+        .try_for_each(|(_, error)| drop_unless_temporary(error))
+}
+
+/// Takes one step for each of some states.
+async fn take_steps(
+    store: Arc<Store>,
+    steps: Vec<(String, Arc<ClientState>, CleanupStep)>,
+) -> Result<(), StoreError> {
+    let mut changes = Vec::new();
+    let mut wills = Vec::new();
+    let mut bytes = 0;
+    for (index, (key, old, step)) in steps.iter().enumerate() {
+        let version = rand::random::<u64>().max(1);
+        let new = ClientState { version, owner: None, ..(**old).clone() };
+        let state = match step {
+            CleanupStep::Release => {
+                Some(ClientState { since_ms: store.timestamps.now_us() / 1000, ..new })
+            }
+            CleanupStep::StoreWill => Some(ClientState { will: None, ..new }),
+            CleanupStep::Delete => None,
+        };
+        if *step == CleanupStep::StoreWill {
+            wills.extend(&old.will);
+        }
+        changes.push(ClientStateChange {
+            key: key.clone(),
+            replaces: old.version,
+            state: state.map(Arc::new),
+        });
+
+        bytes += old.bytes;
+        if bytes >= COMMAND_BYTES || index + 1 == steps.len() {
+            store_wills(&store, &std::mem::take(&mut wills)).await?;
+            store.metadata.write(&MetadataCommand::States(std::mem::take(&mut changes))).await?;
+            bytes = 0;
         }
     }
     Ok(())
@@ -80,6 +144,8 @@ struct ClientStateReaper<'a> {
     dead_rounds: BTreeMap<(u64, u64), u32>,
     /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,
+    /// The task that publishes the wills of each stream. One whose partition is offline does not delay the others.
+    publishing: BTreeMap<Option<u64>, AbortOnDropHandle<Result<(), StoreError>>>,
 }
 
 /// The next step in the cleanup of a client's saved state, after it has disconnected.
@@ -100,50 +166,25 @@ impl ClientStateReaper<'_> {
         }
         // This broker first catches up with the metadata. Otherwise it could store the will of a reconnected client.
         metadata.barrier(READ_TIMEOUT).await?;
-        let (mut changes, mut wills, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let steps = self.pending_steps();
-        for (index, (key, old, step)) in steps.iter().enumerate() {
-            let version = rand::random::<u64>().max(1);
-            let new = ClientState { version, owner: None, ..(**old).clone() };
-            let state = match step {
-                CleanupStep::Release => Some(ClientState { since_ms: self.now_ms(), ..new }),
-                CleanupStep::StoreWill => Some(ClientState { will: None, ..new }),
-                CleanupStep::Delete => None,
-            };
-            if *step == CleanupStep::StoreWill {
-                wills.extend(self.allowed_will(old)?);
-            }
-            let state = state.map(Arc::new);
-            changes.push(ClientStateChange { key: key.clone(), replaces: old.version, state });
-            bytes += old.bytes;
-            if bytes >= COMMAND_BYTES || index + 1 == steps.len() {
-                store_wills(self.store, &std::mem::take(&mut wills)).await?;
-                metadata.write(&MetadataCommand::States(std::mem::take(&mut changes))).await?;
-                bytes = 0;
-            }
-        }
-        Ok(())
-    }
 
-    /// Returns the will of a state, if the state's account may still write it. A will can be delayed for weeks, and must
-    /// not outlast the revocation of a key.
-    fn allowed_will<'s>(&self, state: &'s ClientState) -> Result<Option<&'s Will>, StoreError> {
-        let Some(will) = &state.will else { return Ok(None) };
-        // The account is empty if the broker requires no login. There are then no permissions to check.
-        if state.account.is_empty() {
-            return Ok(Some(will));
+        self.publishing.retain(|_, task| !task.is_finished());
+        let mut steps = self.pending_steps();
+        let streams = self.store.partitions.streams();
+        let mut wills = BTreeMap::<_, Vec<_>>::new();
+        for (key, state, step) in steps.extract_if(.., |(.., step)| *step == CleanupStep::StoreWill)
+        {
+            let stream = state
+                .will
+                .as_ref()
+                .and_then(|will| will.with_record(|record| streams.for_topic(record.topic).id));
+            wills.entry(stream).or_default().push((key, state, step));
         }
-        let acl = self.store.authenticator().acl_of(&state.account)?;
-        let is_allowed = acl.and_then(|acl| will.with_record(|it| may_write_record(&acl, it)));
-        if is_allowed == Some(true) {
-            return Ok(Some(will));
+        for (stream, steps) in wills {
+            let spawn =
+                || AbortOnDropHandle::new(tokio::spawn(take_steps(self.store.clone(), steps)));
+            self.publishing.entry(stream).or_insert_with(spawn);
         }
-        let text = format!(
-            "a will is not stored, because {} no longer has permission to write it",
-            state.account
-        );
-        self.store.events.warn("will", text);
-        Ok(None)
+        take_steps(self.store.clone(), steps).await
     }
 
     fn now_ms(&self) -> u64 {

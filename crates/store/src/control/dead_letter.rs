@@ -4,6 +4,8 @@
 //! message. Second, the message is written to its new queue with that sequence number, as with PRODUCE_ONCE. Third, the
 //! event `remove` deletes the message from its old queue. A new leader repeats the second step, and the sequence number
 //! keeps the message from being stored twice.
+//!
+//! A backup that has one step must have the earlier ones, although they are in different logs. So moves wait for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +15,15 @@ use aklight_common::record::{ProducerSequence, Record};
 use aklight_queue::{IdRange, MessageMove, MessageSlice, QueueEvent, RemovalReason, moved_headers};
 use tokio::time::sleep;
 
+use super::transactions::wait_for_backup;
 use crate::error::StoreError;
+use crate::partition::MOVE_PRODUCER_PREFIX;
 use crate::partition::Partition;
 use crate::partition::queues::QueueOp;
 use crate::queues;
 use crate::replication::Role;
 use crate::store::Store;
-use crate::writer::{BatchWriter, MOVE_PRODUCER_PREFIX};
+use crate::writer::BatchWriter;
 
 /// About this many bytes are moved at a time, which is at most 4,096 messages. A partition remembers the last 8,192
 /// sequence numbers of each producer, so it recognizes every message of a repeated move.
@@ -75,6 +79,11 @@ async fn move_batch(
     created: u64,
     slices: &[MessageSlice],
 ) -> Result<(), StoreError> {
+    while partition.are_moves_paused() {
+        sleep(RETRY_INTERVAL).await;
+    }
+    wait_for_backup(store).await?;
+
     let producer = format!("{MOVE_PRODUCER_PREFIX}{}.{created}", partition.id);
     let mut writer = BatchWriter::new(store.clone(), None);
     let (mut messages, mut added) = (Vec::new(), Ok(()));
@@ -105,6 +114,7 @@ async fn move_batch(
     // are stored, so an earlier attempt has stored this one too.
     writer.flush().await?;
     if !messages.is_empty() {
+        wait_for_backup(store).await?;
         let event = QueueEvent::Remove { messages, reason: RemovalReason::Moved };
         queues::write(partition, queue.clone(), QueueOp::Event(event)).await?;
     }

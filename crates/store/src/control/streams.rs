@@ -166,6 +166,7 @@ fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> Strea
         topics: topics.iter().filter_map(|text| Pattern::new(text).ok()).collect(),
         owner: String::new(),
         mqtt_partition_levels: 0,
+        key_routing: Default::default(),
         settings: StreamSettings::default(),
         ranges: Vec::new(),
     };

@@ -101,12 +101,11 @@ pub async fn write_markers(
     Ok(())
 }
 
-async fn write_all(
-    store: &Store,
-    markers: &BTreeMap<PartitionId, TransactionMarker>,
-) -> Result<(), StoreError> {
-    let (deadline, log) = (Instant::now() + MARKER_TIMEOUT, store.metadata.group().log());
-    // The lock is released at once: a backup that takes it later has the metadata from which these markers were derived.
+/// Waits while a backup of the data directory determines the ends of the logs. The lock is released at once: a backup that
+/// takes it later has everything that was committed before this call.
+pub(super) async fn wait_for_backup(store: &Store) -> Result<(), StoreError> {
+    let deadline = Instant::now() + MARKER_TIMEOUT;
+    let log = store.metadata.group().log();
     while let Err(error) = log.disk().lock(&log.dir().join(BACKUP_LOCK_FILE)).map(drop) {
         if error.kind() != ErrorKind::WouldBlock || Instant::now() >= deadline {
             return Err(StoreError::Unavailable(format!(
@@ -115,6 +114,15 @@ async fn write_all(
         }
         sleep(BACKUP_POLL_INTERVAL).await;
     }
+    Ok(())
+}
+
+async fn write_all(
+    store: &Store,
+    markers: &BTreeMap<PartitionId, TransactionMarker>,
+) -> Result<(), StoreError> {
+    let deadline = Instant::now() + MARKER_TIMEOUT;
+    wait_for_backup(store).await?;
     let writes = markers.iter().map(|(id, marker)| write_marker(store, *id, marker, deadline));
     join_all(writes).await.into_iter().collect()
 }

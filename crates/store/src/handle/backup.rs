@@ -1,44 +1,150 @@
 //! Serves the parts of a backup of the cluster.
 
+use std::sync::Arc;
+
 use aklight_auth::Permission;
-use aklight_common::{PartitionId, Pattern, boxed};
+use aklight_common::{BrokerId, PartitionId, Pattern, boxed};
 use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::Serialize;
+use tokio::time::Instant;
 
 use super::StoreHandle;
 use crate::backup::BackupRequest;
 use crate::error::StoreError;
-use crate::partition::query::query_all;
+use crate::partition::{PRODUCE_TIMEOUT, PartitionProxy};
 use crate::read::backup::BackupQuery;
-use crate::read::barrier::READ_TIMEOUT;
+use crate::read::barrier::{READ_TIMEOUT, ReadScope};
+use crate::read::queries::ReplicaStartQuery;
+
+/// The topics in a backup. No wildcard matches a first level that begins with `$`.
+const ALL_TOPICS: [&str; 4] = ["#", "$SYS/#", "$queue/#", "$jobs/#"];
+
+fn encode(response: &impl Serialize) -> Result<Bytes, StoreError> {
+    postcard::to_allocvec(response)
+        .map(Bytes::from)
+        .map_err(|error| StoreError::Internal(error.to_string()))
+}
 
 impl StoreHandle {
     /// Returns a part of a backup, for [`crate::backup::copy_cluster`].
     ///
     /// # Errors
-    /// When the principal is not an administrator, or the part cannot be read now.
+    /// When the principal is not an administrator who may read all topics, or the part cannot be read now.
     #[boxed]
-    pub async fn read_backup(
-        &self,
-        BackupRequest { part }: BackupRequest,
-    ) -> Result<Bytes, StoreError> {
+    pub async fn read_backup(&self, request: BackupRequest) -> Result<Bytes, StoreError> {
         let action = "back up the cluster";
         self.principal
             .authorize(action, "admin #", |acl| acl.has(Permission::Admin, &Pattern::all()))?;
-        if let Some((first, BackupQuery::Pin)) = part {
-            let streams = self.store.partitions.streams();
-            let ids = streams
+        for topics in ALL_TOPICS.into_iter().flat_map(Pattern::new) {
+            self.principal.authorize(action, format_args!("read {topics}"), |acl| {
+                acl.has(Permission::Read, &topics)
+            })?;
+        }
+
+        let partitions = &self.store.partitions;
+        match request {
+            BackupRequest::Metadata => {
+                self.audit(action);
+                self.store.metadata.barrier(READ_TIMEOUT).await?;
+                let checkpoint =
+                    crate::run_blocking(|| self.store.metadata.group().backup_checkpoint());
+                checkpoint.map(Bytes::from).map_err(|error| StoreError::Internal(error.to_string()))
+            }
+            BackupRequest::Pin { first } => {
+                let streams = partitions.streams();
+                let pinned = streams
+                    .iter()
+                    .filter(|stream| stream.is_default() || stream.single_topic().is_some());
+                let ids = pinned.flat_map(|stream| stream.partitions()).filter(|id| id.0 >= first);
+                self.notify_replicas(&partitions.select(ids), &BackupQuery::Pin).await;
+                Ok(Bytes::new())
+            }
+            BackupRequest::Replica { partition } => encode(
+                &self.most_complete_replica(&*partitions.find(PartitionId(partition))?).await,
+            ),
+            BackupRequest::DefaultEnds => encode(&self.consistent_ends().await?),
+            BackupRequest::Part { partition, broker, query } => {
+                self.audit(&format!("back up partition {partition}"));
+                Ok(partitions
+                    .find(PartitionId(partition))?
+                    .query_broker(BrokerId(broker), &query)
+                    .await?
+                    .0)
+            }
+        }
+    }
+
+    fn live_replicas(&self, proxy: &PartitionProxy) -> Vec<BrokerId> {
+        let mut brokers = proxy.replica_brokers();
+        brokers.retain(|broker| {
+            *broker == self.store.broker || self.store.failure_detector.is_alive(*broker)
+        });
+        brokers
+    }
+
+    /// Whether most brokers with a replica of a partition send heartbeats.
+    pub(super) fn has_live_majority(&self, proxy: &PartitionProxy) -> bool {
+        2 * self.live_replicas(proxy).len() > proxy.replica_brokers().len()
+    }
+
+    /// Sends a query to every replica. Errors are ignored, because the backup checks its result.
+    async fn notify_replicas(&self, proxies: &[Arc<PartitionProxy>], query: &BackupQuery) {
+        let mut calls = Vec::new();
+        for proxy in proxies {
+            for broker in self.live_replicas(proxy) {
+                calls.push(proxy.query_broker(broker, query));
+            }
+        }
+        join_all(calls).await;
+    }
+
+    /// Returns the broker whose replica keeps most, or `None` unless a majority of the replicas responds.
+    async fn most_complete_replica(&self, proxy: &PartitionProxy) -> Option<u64> {
+        let mut starts = Vec::new();
+        for broker in self.live_replicas(proxy) {
+            if let Ok(start) = proxy.query_broker(broker, &ReplicaStartQuery).await {
+                starts.push((broker, start));
+            }
+        }
+        if 2 * starts.len() <= proxy.replica_brokers().len() {
+            return None;
+        }
+        let best =
+            starts.into_iter().min_by_key(|(broker, start)| (*start, *broker != self.store.broker));
+        best.map(|(broker, _)| broker.0)
+    }
+
+    /// Returns a last entry for each partition of the stream `default`, such that each step of a message's move to another
+    /// queue comes with the earlier steps.
+    ///
+    /// That holds if no moved message has arrived from before the first barrier until after the second. Each that has
+    /// arrived before had begun to move before the first. Each that was removed from its old queue before the ends were read
+    /// has arrived by the second.
+    async fn consistent_ends(&self) -> Result<Vec<Option<u64>>, StoreError> {
+        let replicas = &self.store.partitions.default;
+        let ids: Vec<_> = replicas.iter().map(|replica| replica.id).collect();
+        let received_moves =
+            || replicas.iter().map(|replica| replica.received_moves()).sum::<u64>();
+
+        let deadline = Instant::now() + PRODUCE_TIMEOUT;
+        while Instant::now() < deadline {
+            let before = received_moves();
+            self.strict_read_barrier(ReadScope::Partitions(&ids)).await?;
+            let ends = replicas
                 .iter()
-                .filter(|it| it.single_topic().is_some())
-                .flat_map(|it| it.partitions());
-            let partitions = self.store.partitions.select(ids.filter(|id| id.0 >= first));
-            return query_all(partitions, &BackupQuery::Pin).await.map(|_| Bytes::new());
+                .map(|replica| replica.group().applied().map(|index| index.0))
+                .collect();
+            self.strict_read_barrier(ReadScope::Partitions(&ids)).await?;
+            if received_moves() == before {
+                return Ok(ends);
+            }
+            self.notify_replicas(
+                &self.store.partitions.select(ids.iter().copied()),
+                &BackupQuery::PauseMoves,
+            )
+            .await;
         }
-        if let Some((id, query)) = part {
-            return Ok(self.store.partitions.find(PartitionId(id))?.query(&query).await?.0);
-        }
-        self.audit(action);
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
-        let checkpoint = crate::run_blocking(|| self.store.metadata.group().backup_checkpoint());
-        checkpoint.map(Bytes::from).map_err(|error| StoreError::Internal(error.to_string()))
+        Err(StoreError::Unavailable("messages keep moving between queues: try again".to_owned()))
     }
 }

@@ -175,12 +175,11 @@ impl StoreHandle {
     }
 
     /// Creates a will (as in MQTT): a record to be stored when the client's connection is lost. Its topic must be
-    /// valid. [`Self::store_will`] does not check the permission again, so the will is stored even if the connection
-    /// ends because its key was deleted.
+    /// valid. [`Self::store_will`] checks the permission again.
     ///
     /// # Errors
     /// When the principal may not write to the topic, or a message for a queue has a header that clients may not set.
-    /// When the record would be audited, because the broker stores a will without a principal.
+    /// When the record would act on alerts.
     pub fn will(&self, record: &Record<'_>, delay_ms: u64) -> Result<Will, StoreError> {
         self.authorize_write(record.topic)?;
         if let Some(account) = self.principal.account_name()
@@ -192,7 +191,7 @@ impl StoreHandle {
         if record.topic.starts_with(TOPIC_PREFIX) {
             SendOptions::check(record.attributes).map_err(|error| StoreError::Invalid(error.0))?;
         }
-        Ok(Will::new(record, delay_ms))
+        Ok(Will::new(record, self.principal.account_name(), delay_ms))
     }
 
     /// Stores the record of a will.

@@ -49,19 +49,26 @@ impl StoreHandle {
             if persistent && let Some(positions) = metadata.resume_positions(id).await? {
                 return Ok::<_, StoreError>(positions);
             }
-            // Only a persistent consumer keeps these positions, so an unreachable stream need not stop the others.
-            let scope = if persistent || self.is_local(ReadScope::All) {
-                ReadScope::All
-            } else {
-                ReadScope::Patterns(&[])
-            };
+            // In a partition that is offline, the consumer begins at the last known end, so it misses nothing.
+            // Only a persistent consumer keeps its positions, so the others need not ask other brokers for them.
+            metadata
+                .barrier(APPEND_TIMEOUT - Duration::from_millis(500))
+                .await
+                .map_err(unknown_end)?;
+            let streams = partitions.streams();
+            let mut ids = Vec::from_iter(streams.default_stream().partitions());
+            if persistent || self.is_local(ReadScope::All) {
+                let is_online = |id: &PartitionId| {
+                    partitions.get(*id).is_none_or(|proxy| self.has_live_majority(&proxy))
+                };
+                ids.extend(streams.partitions().skip(ids.len()).filter(is_online));
+            }
+            let scope = ReadScope::Partitions(&ids);
             // This ends before the whole request does, so that the error names the partition.
             let caught_up =
                 barrier::catch_up(partitions, scope, APPEND_TIMEOUT - Duration::from_millis(500))
                     .await;
-            caught_up.map_err(|error| {
-                StoreError::Unavailable(format!("the end of the log is not known: {error}"))
-            })?;
+            caught_up.map_err(unknown_end)?;
             let ends = partitions.ends(&partitions.proxies());
             if persistent { Ok(metadata.register(id, ends).await?) } else { Ok(ends) }
         };
@@ -179,4 +186,8 @@ fn timed_out() -> StoreError {
         "the change is not durable within the time limit: whether it is stored is not known; try again"
             .to_owned(),
     )
+}
+
+fn unknown_end(error: impl std::fmt::Display) -> StoreError {
+    StoreError::Unavailable(format!("the end of the log is not known: {error}"))
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::Permission;
+use aklight_common::budget::Budget;
 use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, boxed, series};
@@ -16,7 +17,7 @@ use crate::history::remote_series::RemoteSeries;
 use crate::history::{HistoryReader, RejectedPoints, SampleBatch};
 use crate::partition::query::query_all;
 use crate::read::barrier::ReadScope;
-use crate::series::queries::SampleAtQuery;
+use crate::series::queries::{self, SampleAtQuery};
 use crate::series::{self as stores, kind, put_field_key, sample_patterns};
 use crate::store::Store;
 use crate::writer::BatchWriter;
@@ -29,6 +30,20 @@ const THROTTLE_SECONDS_MAX: u64 = 8;
 
 /// The records of a request are stored in chunks of about this size, so that other clients are served between them.
 const CHUNK_BYTES: usize = 4 << 20;
+
+/// Makes the next requests store their metadata again, if a request fails or is cancelled.
+struct MetadataGuard {
+    store: Arc<Store>,
+    is_stored: bool,
+}
+
+impl Drop for MetadataGuard {
+    fn drop(&mut self) {
+        if !self.is_stored {
+            self.store.recent_metadata.clear();
+        }
+    }
+}
 
 async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError> {
     let mut behind: Vec<_> =
@@ -55,6 +70,16 @@ async fn catch_up_in_time(store: &Store, patterns: &[Pattern]) -> Result<(), Sto
 }
 
 impl StoreHandle {
+    /// Returns the time and the memory for a request that begins now.
+    #[must_use]
+    pub fn request_budget(&self) -> Budget {
+        Budget::new(
+            self.store.timestamps.clock(),
+            queries::TIMEOUT,
+            self.store.series_limiter.config.query_bytes_max,
+        )
+    }
+
     /// Runs a query on another thread. It sees every sample that any broker had acknowledged before, as far as the
     /// principal may read it. Dropping the future cancels the query.
     ///
@@ -71,12 +96,16 @@ impl StoreHandle {
     ) -> Result<T, E> {
         let permit =
             self.store.queries.acquire(&format!("{protocol} {}", self.principal.name())).await;
-        self.strict_read_barrier(ReadScope::Patterns(&sample_patterns())).await?;
-        let (store, acl) = (self.store.clone(), self.principal.acl().map_err(StoreError::from)?);
+        let acl = self.principal.acl().map_err(StoreError::from)?;
+        let store = self.store.clone();
+        let budget = self.request_budget();
+        let _cancel = budget.cancel_on_drop();
         run_cancellable(move |cancelled| {
             // The permit is held until the query has ended, even if the client no longer waits for the response.
             let _permit = permit;
-            query(&HistoryReader::open(store, acl, cancelled)?)
+            let output = query(&HistoryReader::new(store, &acl, budget.clone(), cancelled))?;
+            budget.check().map_err(StoreError::from)?;
+            Ok(output)
         })
         .await?
     }
@@ -96,10 +125,13 @@ impl StoreHandle {
         catch_up_in_time(store, &topics).await?;
         let has_remote = store.partitions.covering(&topics).iter().any(|it| !it.is_local());
         let (shared, principal) = (store.clone(), self.principal.clone());
+        let budget = self.request_budget();
+        let _cancel = budget.cancel_on_drop();
         let decoded = run_cancellable(move |_| {
             let mut remote = RemoteSeries::default();
             if has_remote {
-                let mut lookup = SampleBatch::for_lookup(shared.clone(), principal.clone());
+                let mut lookup =
+                    SampleBatch::for_lookup(shared.clone(), principal.clone(), &budget);
                 decode(&mut lookup)?;
                 remote = lookup.remote;
                 let fetched = block_on(async { timeout(CATCH_UP_TIMEOUT, remote.fetch()).await });
@@ -109,22 +141,22 @@ impl StoreHandle {
                     ))
                 })?;
             }
-            let mut batch = SampleBatch::new(shared, principal, remote);
-            decode(&mut batch).map(|()| (batch.take_records(), batch))
+            let metadata = MetadataGuard { store: shared.clone(), is_stored: false };
+            let mut batch = SampleBatch::new(shared, principal, remote, &budget);
+            decode(&mut batch).map(|()| (batch.take_records(), batch, metadata))
         })
         .await?;
-        let (records, batch) = decoded.inspect_err(|_| store.recent_metadata.clear())?;
-        self.write_sample_records(&records).await.inspect_err(|_| store.recent_metadata.clear())?;
+        let (records, batch, mut metadata) = decoded?;
+        // Even a write that fails may store the samples.
+        batch.reservation.commit();
+        self.write_sample_records(&records).await?;
+        metadata.is_stored = true;
         store.stats.series.refused_samples.inc_by(batch.rejections.count() as u64);
-        // The reservation must last until the stores count the new series.
-        if !batch.reservation.is_empty() {
-            let _ = catch_up_in_time(store, &topics).await;
-        }
         Ok(batch.rejections)
     }
 
     /// Checks that the history of a topic can take `value` at a time in Unix milliseconds: it has no sample then, or the
-    /// same one. Like [`Self::store_samples`], this does not see a request that runs at the same time.
+    /// same one. Unlike the check of a writer, this one sees what other brokers have just acknowledged.
     ///
     /// # Errors
     /// `Refused` if the history has another value. `Unavailable` if this broker cannot confirm that it is up to date, or

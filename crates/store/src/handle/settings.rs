@@ -33,6 +33,11 @@ const ESTIMATE_AFTER_MS: i64 = 3_600_000;
 const UNDECRYPTABLE: &str =
     "its secret was encrypted with a cluster secret that this broker does not have: enter it again";
 
+/// Hides the query of a URL, which may hold a token. Returns `None` if it has none.
+fn without_query(url: &Value) -> Option<String> {
+    url.as_str()?.split_once('?').map(|(before, _)| format!("{before}?…"))
+}
+
 impl StoreHandle {
     fn authorize_all(
         &self,
@@ -68,7 +73,12 @@ impl StoreHandle {
             serde_json::from_slice(&json).ok()
         });
         let error = secrets.is_none().then(|| UNDECRYPTABLE.to_owned());
-        let names = secrets.iter().flat_map(Map::keys).cloned().collect();
+        let names = secrets
+            .iter()
+            .flat_map(Map::keys)
+            .filter(|name| kind.secret_fields().contains(&name.as_str()))
+            .cloned()
+            .collect();
         fields.extend(secrets.unwrap_or_default());
         SettingView {
             name,
@@ -99,8 +109,12 @@ impl StoreHandle {
         self.authorize_all(&format!("list the {}", kind.as_str()), permission, "#")?;
         drop(self.store.metadata.barrier(SHORT_READ_TIMEOUT).await);
         let mut views: Vec<_> = self.decrypted_settings(kind).collect();
+        let is_admin = self.principal.acl()?.has(Permission::Admin, &Pattern::all());
         for fields in views.iter_mut().filter_map(|view| view.value.as_object_mut()) {
             fields.retain(|name, _| !kind.secret_fields().contains(&name.as_str()));
+            if !is_admin && let Some(url) = fields.get("url").and_then(without_query) {
+                fields.insert("url".to_owned(), url.into());
+            }
         }
         Ok(views)
     }
@@ -215,8 +229,10 @@ impl StoreHandle {
             let text = format!("a {} must have at most {SETTING_BYTES_MAX} bytes", kind.noun());
             return Err(StoreError::Invalid(text));
         }
-        let (secrets, fields): (Map<_, _>, _) =
-            fields.into_iter().partition(|(name, _)| kind.secret_fields().contains(&name.as_str()));
+        let (secrets, fields): (Map<_, _>, _) = fields.into_iter().partition(|(name, value)| {
+            kind.secret_fields().contains(&name.as_str())
+                || name == "url" && without_query(value).is_some()
+        });
         let encrypt =
             |json: Value| self.store.authenticator.encrypt(key, json.to_string().as_bytes());
         let ciphertext = (!secrets.is_empty()).then(|| encrypt(secrets.into())).transpose()?;

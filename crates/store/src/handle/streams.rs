@@ -1,9 +1,13 @@
 //! Creates, lists, changes and deletes streams.
 //!
-//! Creating a stream needs the permission to write all topics that it claims. If some of them already have records, it
-//! needs an administrator of these topics. A stream may be changed or deleted by its owner, by an administrator of its
-//! topics, and by whoever may both read and write all of them.
+//! | to | needs, for all topics of the stream |
+//! |---|---|
+//! | create it with the default retention and replicas | `write` |
+//! | create it with other settings, change it, delete it or its records | `read` and `write`; `admin` if it has samples |
+//! | take over topics that have records | `admin` |
+//! | give samples fewer replicas, which the queries of all accounts may need | `admin #` |
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -17,13 +21,21 @@ use tokio::time::Instant;
 use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
+use crate::partition::query::query_all;
 use crate::read::barrier;
 use crate::read::barrier::{READ_TIMEOUT, ReadScope};
 use crate::retention::release_older;
+use crate::series::queries::DaysQuery;
+use crate::series::sample_patterns;
 use crate::streams::{ACCOUNT_PARTITIONS_MAX, REPLICAS_DEFAULT, Stream, StreamChange, StreamTable};
 
 fn has_all(acl: &Acl, permission: Permission, stream: &Stream) -> bool {
     stream.topics.iter().all(|claim| acl.has(permission, claim))
+}
+
+/// Whether the history may have samples from the stream.
+fn has_sample_topics(stream: &Stream) -> bool {
+    sample_patterns().iter().any(|pattern| stream.overlaps(pattern))
 }
 
 /// Whether the principal may read, write or administer a topic of the stream.
@@ -185,14 +197,34 @@ impl StoreHandle {
         self.authorize_change(&stream, action).map(|()| stream)
     }
 
+    /// Checks that the principal may give a stream settings with which it keeps less than by default.
+    fn authorize_settings(
+        &self,
+        stream: &Stream,
+        settings: &StreamSettings,
+    ) -> Result<(), StoreError> {
+        let has_fewer_replicas =
+            settings.replicas.is_some_and(|replicas| replicas < self.default_replication_factor());
+        if has_fewer_replicas && has_sample_topics(stream) {
+            self.principal.authorize("give metrics fewer replicas", "admin #", |acl| {
+                acl.has(Permission::Admin, &Pattern::all())
+            })?;
+        }
+        let has_limit = settings.retention_ms > Some(0) || settings.retention_bytes > Some(0);
+        if has_fewer_replicas || has_limit || settings.cleanup.compacts() {
+            self.authorize_change(stream, "set the retention, the compaction or the replicas of")?;
+        }
+        Ok(())
+    }
+
     fn authorize_change(&self, stream: &Stream, action: &str) -> Result<(), StoreError> {
-        let is_owner = self.principal.account_name() == Some(&stream.owner);
         let allows = |acl: &Acl| {
             acl.has(Permission::Admin, &Pattern::all())
                 || !stream.is_built_in()
                     && (has_all(acl, Permission::Admin, stream)
                         || has_all(acl, Permission::Write, stream)
-                            && (is_owner || has_all(acl, Permission::Read, stream)))
+                            && has_all(acl, Permission::Read, stream)
+                            && !has_sample_topics(stream))
         };
         let required = format_args!(
             "admin {}",
@@ -244,9 +276,11 @@ impl StoreHandle {
                 .unwrap_or_default()
                 .to_owned(),
             mqtt_partition_levels: new.mqtt_partition_levels,
+            key_routing: Default::default(),
             settings,
             ranges: Vec::new(),
         };
+        self.authorize_settings(&stream, &stream.settings)?;
         let (id, claims) = (stream.id, stream.topics.clone());
         let change = control::creation(&self.store, stream, new.partitions.unwrap_or(1));
         let changed = self.check_change(&change)?;
@@ -259,6 +293,11 @@ impl StoreHandle {
             }
             let is_taken = |topic: &str| changed.for_topic(topic).id == id;
             if let Some(topic) = self.first_topic_with_records(claim, is_taken).await? {
+                let topic = if acl.can_read(topic.as_bytes()) {
+                    topic.to_string()
+                } else {
+                    claim.to_string()
+                };
                 let action = format_args!("take over {topic}, which has records, for a new stream");
                 self.principal.authorize(action, format_args!("admin {claim}"), |acl| {
                     acl.has(Permission::Admin, claim)
@@ -308,6 +347,7 @@ impl StoreHandle {
                 return Err(StoreError::Refused(text).into());
             }
             self.check_replication_factor(&new)?;
+            self.authorize_settings(&stream, &new)?;
         }
         let action =
             format!("set the stream {name} to {}", serde_json::to_string(&new).unwrap_or_default());
@@ -407,13 +447,17 @@ impl StoreHandle {
     /// Deletes a stream with its records. Its topics then belong to the stream with the next most specific claim.
     ///
     /// # Errors
-    /// `Refused` if the stream is built in. Otherwise as for [`Self::alter_stream`].
+    /// `Refused` if the stream is built in, or has samples and `deletes_history` is not set. Otherwise as for
+    /// [`Self::alter_stream`].
     #[boxed]
-    pub async fn delete_stream(&self, name: &str) -> Result<(), StoreError> {
+    pub async fn delete_stream(&self, name: &str, deletes_history: bool) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "delete").await?;
         let (change, partitions) =
             (StreamChange::Delete { stream: stream.id }, &self.store.partitions);
         partitions.streams().apply(&change)?;
+        if has_sample_topics(&stream) && !deletes_history {
+            self.check_no_history(&stream).await?;
+        }
         // Otherwise a retained record that was replaced in this stream would come back from an older partition.
         let mut related = partitions.select(stream.related_partitions());
         // A stream must be deletable when the brokers of its own replicas are lost.
@@ -426,6 +470,29 @@ impl StoreHandle {
         let before = partitions.streams();
         self.change_stream(change, &format!("delete the stream {name}"), false).await?;
         control::wait_until_closed(&self.store, &before, &stream).await
+    }
+
+    /// Fails unless a stream is known to have no samples. They outlive its records, but not its partitions.
+    async fn check_no_history(&self, stream: &Stream) -> Result<(), StoreError> {
+        let ids: Vec<_> = stream.partitions().collect();
+        let days = async {
+            self.strict_read_barrier(ReadScope::Partitions(&ids)).await?;
+            let days =
+                query_all(self.store.partitions.select(stream.partitions()), &DaysQuery).await?;
+            Ok::<_, StoreError>(
+                days.into_iter().flat_map(|(_, days)| days).collect::<BTreeSet<_>>().len(),
+            )
+        };
+        let history = match days.await {
+            Ok(0) => return Ok(()),
+            Ok(1) => "holds 1 day of history".to_owned(),
+            Ok(days) => format!("holds {days} days of history"),
+            Err(_) => "cannot be reached, and may hold history".to_owned(),
+        };
+        let name = &stream.name;
+        Err(StoreError::Refused(format!(
+            "the stream {name} {history} for charts and queries, which would be deleted with it: to do that, run `aklight stream remove {name} --delete-history`, or add ?delete_history=true to DELETE /streams/{name}"
+        )))
     }
 
     /// Returns the accounts that this broker has recently refused for a quota, each with the resource. The caller checks

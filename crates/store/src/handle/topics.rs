@@ -17,6 +17,7 @@ use crate::partition::query::query_all;
 use crate::partition::{Partition, PartitionProxy};
 use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use crate::read::queries::{OffsetForTimeQuery, TopicEntry, TopicsQuery};
+use crate::read::queries::{ReleaseRetainedQuery, RetainedQuery};
 
 /// Where a reader begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -297,7 +298,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal may not both read and write the topic, a shared stream claims it by name, or the change cannot
-    /// be stored. The owner of a topic's stream need not be allowed to read it.
+    /// be stored.
     #[boxed]
     pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
         let (pattern, store) = (literal_pattern(topic)?, &self.store);
@@ -306,7 +307,7 @@ impl StoreHandle {
         let own = self.topic_layout(&pattern);
         let own = own.stream.filter(|_| own.is_exclusive);
         if let Some(name) = &own {
-            self.delete_stream(name).await?;
+            self.delete_stream(name, false).await?;
         } else {
             self.authorize_read(std::slice::from_ref(&pattern))?;
             // Such a claim keeps the topic listed, and prevents its creation.
@@ -319,9 +320,21 @@ impl StoreHandle {
             }
         }
         // A topic with a stream of its own can also have older records in other streams.
-        let Some(deleted) = self.shared_records(&pattern).await? else { return Ok(own.is_some()) };
+        let deleted = self.shared_records(&pattern).await?;
+        let covering = store.partitions.covering(std::slice::from_ref(&pattern));
+        let mut retained = query_all(covering, &RetainedQuery(vec![pattern.clone()])).await?;
+        retained.retain(|(_, entries)| !entries.is_empty());
+        if deleted.is_none() && retained.is_empty() {
+            return Ok(own.is_some());
+        }
+
         self.authorize_read(std::slice::from_ref(&pattern))?;
         self.audit(&format!("delete the topic {topic}"));
+        for (proxy, entries) in retained {
+            let records = entries.into_iter().map(|entry| (entry.topic, entry.offset));
+            proxy.query(&ReleaseRetainedQuery(records.collect())).await?;
+        }
+        let Some(deleted) = deleted else { return Ok(true) };
         let starts = store
             .partitions
             .positions(store.partitions.proxies().iter().map(|it| (it.id, it.start_offset())));

@@ -91,6 +91,82 @@ fn check_epoch(
 }
 
 impl StoreHandle {
+    /// Returns the account of each transactional producer that is not fenced. It must not be shown to a client.
+    #[must_use]
+    pub fn transactional_accounts(&self) -> std::collections::HashMap<ProducerEpoch, String> {
+        let entry = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
+            (stored.current, split_key(key).0.to_owned())
+        };
+        self.store.metadata.state().transactions(|table| table.iter().map(entry).collect())
+    }
+
+    /// Commits offsets of a group in place of those that open transactions have for the same partitions. Otherwise their
+    /// commits would set the group back. Does nothing if there are none.
+    ///
+    /// # Errors
+    /// When the principal may not use the group, or it is not certain that the offsets are replaced.
+    #[boxed]
+    pub async fn supersede_pending_offsets(
+        &self,
+        group: &str,
+        offsets: &GroupOffsets,
+    ) -> Result<(), StoreError> {
+        let without_offsets = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
+            if stored.transaction.state != TransactionState::Ongoing
+                || !stored.transaction.offsets.contains_key(group)
+            {
+                return None;
+            }
+            let mut new = TransactionalProducer::clone(stored);
+            for (topic, pending) in new.transaction.offsets.get_mut(group)? {
+                pending.retain(|id, _| {
+                    offsets.get(topic).is_none_or(|committed| !committed.contains_key(id))
+                });
+            }
+            (new != **stored).then(|| (key.clone(), new))
+        };
+
+        for _ in 0..ATTEMPTS_MAX {
+            let changed: Vec<_> = self
+                .store
+                .metadata
+                .state()
+                .transactions(|table| table.unfinished().filter_map(without_offsets).collect());
+            if changed.is_empty() {
+                return Ok(());
+            }
+            for (key, new) in changed {
+                let change = self.offset_change(group, offsets)?;
+                control::replace_producer(&self.store, (&key, new.revision), new, vec![change])
+                    .await?;
+            }
+        }
+        Err(StoreError::Unavailable(
+            "a transaction keeps changing the offsets of the group: try again".to_owned(),
+        ))
+    }
+
+    /// Returns the change that stores offsets in a group.
+    fn offset_change(
+        &self,
+        group: &str,
+        offsets: &GroupOffsets,
+    ) -> Result<ClientStateChange, StoreError> {
+        let saved = self.consumer_state(KAFKA_OFFSETS, group)?;
+        let old = saved.get();
+        let mut merged: GroupOffsets = old.as_deref().map(parse).transpose()?.unwrap_or_default();
+        merge(&mut merged, offsets);
+
+        // The offsets in deleted topics would otherwise stay for as long as the group commits.
+        let streams = self.store.partitions.streams();
+        merged.retain(|topic, offsets| {
+            Pattern::new(topic).is_ok_and(|pattern| pattern.as_literal().is_none())
+                || offsets.keys().any(|id| !streams.is_deleted(PartitionId(*id)))
+        });
+        let new = ClientState { keep_ms: self.offsets_ttl_ms(), ..ClientState::default() };
+        saved.change(old.as_deref(), Some(saved.changed_by_principal(with_value(&new, &merged)?)))
+    }
+
     /// Returns the handle of one of the principal's transactional ids. `guard` is called after each read of the id's state.
     /// If it returns false, the request ends without a further change.
     ///
@@ -488,25 +564,7 @@ impl TransactionHandle<'_> {
         &self,
         transaction: &TransactionMetadata,
     ) -> Result<Vec<ClientStateChange>, StoreError> {
-        let streams = self.handle.store.partitions.streams();
-        let change = |(group, offsets)| {
-            let saved = self.handle.consumer_state(KAFKA_OFFSETS, String::as_str(group))?;
-            let old = saved.get();
-            let mut merged: GroupOffsets =
-                old.as_deref().map(parse).transpose()?.unwrap_or_default();
-            merge(&mut merged, offsets);
-            // The offsets in deleted topics would otherwise stay for as long as the group commits.
-            merged.retain(|topic, offsets| {
-                Pattern::new(topic).is_ok_and(|it| it.as_literal().is_none())
-                    || offsets.keys().any(|id| !streams.is_deleted(PartitionId(*id)))
-            });
-            let new =
-                ClientState { keep_ms: self.handle.offsets_ttl_ms(), ..ClientState::default() };
-            saved.change(
-                old.as_deref(),
-                Some(saved.changed_by_principal(with_value(&new, &merged)?)),
-            )
-        };
+        let change = |(group, offsets): (&String, _)| self.handle.offset_change(group, offsets);
         transaction.offsets.iter().filter(|(_, offsets)| !offsets.is_empty()).map(change).collect()
     }
 

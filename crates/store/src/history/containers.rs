@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
+use aklight_common::Pattern;
 use aklight_common::labels::{Labels, NAME};
 use aklight_promql::{LOOKBACK_MS, SelectRequest};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries};
@@ -50,6 +51,7 @@ pub fn is_container_topic(topic: &str) -> bool {
 }
 
 fn versions(
+    reader: &HistoryReader,
     series: &SelectedSeries,
     times: &RangeInclusive<i64>,
 ) -> Result<ContainerVersions, StoreError> {
@@ -63,8 +65,11 @@ fn versions(
         {
             let info: ContainerInfo =
                 serde_json::from_slice(samples.object(value)).unwrap_or_default();
+            if versions.last().is_some_and(|(_, last)| *last == info) {
+                continue;
+            }
+            reader.charge(size_of::<ContainerInfo>() + samples.object(value).len())?;
             match versions.last() {
-                Some((_, last)) if *last == info => {}
                 // The first samples after a start may precede the description.
                 Some((from_ms, last)) if info.started > last.started => versions
                     .push(((info.started as i64).clamp(from_ms + 1, ms.max(from_ms + 1)), info)),
@@ -82,6 +87,10 @@ fn is_derived_from(metric: &ContainerMetric, source: &str, labels: &Labels) -> b
     metric.source == source
         && metric.field() == labels.get(FIELD)
         && needs_json == (labels.get(KIND) == kind::JSON)
+}
+
+fn container_topics() -> Vec<Pattern> {
+    ["metrics/docker/#", "info/docker/#"].into_iter().flat_map(Pattern::new).collect()
 }
 
 impl HistoryReader {
@@ -111,7 +120,7 @@ impl HistoryReader {
             ];
             for series in self.select(&matchers, times.clone().into())? {
                 let versions =
-                    Some(versions(&series, &times)?).filter(|versions| !versions.is_empty());
+                    Some(versions(self, &series, &times)?).filter(|versions| !versions.is_empty());
                 found.extend(
                     parse_topic(series.labels.get(TOPIC)).map(|(key, _)| key).zip(versions),
                 );
@@ -128,7 +137,11 @@ impl HistoryReader {
         range: SelectRange,
     ) -> Result<Vec<SelectedSeries>, StoreError> {
         let is_field = |field: &str| metrics.iter().any(|metric| metric.field() == field);
-        self.select(&[topic, LabelMatcher::satisfies(FIELD, "", &is_field)], range)
+        self.select_in(
+            &container_topics(),
+            &[topic, LabelMatcher::satisfies(FIELD, "", &is_field)],
+            range,
+        )
     }
 
     /// Returns the names of the container metrics that have samples in `times`. Unlike [`Self::container_views`], it does
@@ -187,7 +200,8 @@ impl HistoryReader {
             SelectRange { times: request.range.clone(), is_last_only: request.is_last_only };
         let selected = self.container_series(&metrics, topic, range.clone())?;
         let mut intervals = HashMap::default();
-        for series in self.select(
+        for series in self.select_in(
+            &container_topics(),
             &[topic, LabelMatcher::equals(FIELD, "interval_ms")],
             SelectRange { is_last_only: true, ..range },
         )? {

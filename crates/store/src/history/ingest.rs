@@ -1,8 +1,8 @@
 //! Turns the samples of one request into records, one for each source and time, and names those that are refused.
 //!
 //! A sample is compared with the series store only if it is not newer than its series. If the store has it, it is
-//! skipped, so a request can be sent again. If the store has another value for that time, it is refused. Two requests
-//! that run at the same time do not see each other, and the first in the log wins.
+//! skipped, so a request can be sent again. If the store has another value for that time, it is refused. Requests that
+//! run at the same time see each other only as far as `series::limits` remembers their samples.
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
@@ -13,12 +13,14 @@ use std::sync::Arc;
 
 use aklight_auth::Principal;
 use aklight_common::PartitionId;
+use aklight_common::budget::Budget;
+use aklight_common::histogram::Histogram;
 use aklight_common::labels::NAME;
 use aklight_common::sample::{Value, is_stale};
 use aklight_common::series::{
     self, LABELS_BYTES_MAX, MetricMetadata, MetricType, RecordHeader, RecordWriter,
 };
-use aklight_tsdb::{DAY_MS, Samples, Tsdb};
+use aklight_tsdb::{DAY_MS, SampleValue, Samples, Tsdb};
 use foldhash::quality::RandomState;
 use foldhash::{HashMap, HashMapExt, HashSet};
 
@@ -26,13 +28,18 @@ use super::remote_series::RemoteSeries;
 use crate::error::StoreError;
 use crate::partition::Partition;
 use crate::series::decode::{TIME_WINDOW_MS, kind_of};
-use crate::series::limits::SeriesReservation;
-use crate::series::{KIND, TOPIC, kind, put_series_key};
+use crate::series::limits::{
+    NewSample, SampleOutcome, SeriesReservation, SeriesSource, StoredState,
+};
+use crate::series::{KIND, METADATA_FIELD, TOPIC, kind, put_field_key, put_series_key};
 use crate::store::Store;
 use crate::writer::authorize_topic;
 
 /// The maximum size of all records of a request.
 const RECORDS_BYTES_MAX: usize = 64 << 20;
+
+/// The memory for decoding a request, in bytes.
+const DECODER_BYTES_MAX: usize = 64 << 20;
 
 /// How far a sample's time may be ahead of the broker's clock. A later time is usually in the wrong unit.
 const CLOCK_SKEW_MS_MAX: i64 = DAY_MS;
@@ -90,6 +97,14 @@ struct SourceRecords {
 }
 
 impl SourceRecords {
+    fn limited(&self, remote: &RemoteSeries) -> SeriesSource<'_> {
+        SeriesSource {
+            topic: &self.topic,
+            partitions: &self.partitions,
+            remote: remote.usage.get(&self.topic).copied(),
+        }
+    }
+
     /// Adds the stored samples of a series that may have the time of a point to `stored`. Returns whether the series is
     /// active.
     fn find_stored(&self, key: &str, points: &[Point], stored: &mut Vec<Samples>) -> bool {
@@ -110,6 +125,8 @@ impl SourceRecords {
 pub struct SampleBatch {
     /// The points that were refused.
     pub rejections: RejectedPoints,
+    /// The time and the memory for the decoder of the request.
+    pub budget: Budget,
     store: Arc<Store>,
     principal: Principal,
     /// The times that are accepted, in Unix milliseconds.
@@ -121,9 +138,8 @@ pub struct SampleBatch {
     current: usize,
     /// Series are identified by two hashes, which is much faster than by copies of their labels.
     hashers: [RandomState; 2],
-    /// The hash of each value by its series and time, and the new series.
+    /// The hash of each value by its series and time.
     added: HashMap<([u64; 2], i64), u64>,
-    new_series: HashSet<[u64; 2]>,
     pub(crate) reservation: SeriesReservation,
     pub(crate) remote: RemoteSeries,
     /// Whether this is the first of two passes, which only fills `remote`.
@@ -135,28 +151,24 @@ pub struct SampleBatch {
 
 impl SampleBatch {
     /// Returns a batch that only collects the series which are stored on other brokers.
-    pub(crate) fn for_lookup(store: Arc<Store>, principal: Principal) -> Self {
-        Self { is_lookup: true, ..Self::new(store, principal, RemoteSeries::default()) }
+    pub(crate) fn for_lookup(store: Arc<Store>, principal: Principal, budget: &Budget) -> Self {
+        Self { is_lookup: true, ..Self::new(store, principal, RemoteSeries::default(), budget) }
     }
 
-    pub(crate) fn new(store: Arc<Store>, principal: Principal, remote: RemoteSeries) -> Self {
-        remote
-            .usage
-            .iter()
-            .for_each(|(topic, usage)| store.series_limiter.set_remote(topic, usage.source_active));
+    pub(crate) fn new(
+        store: Arc<Store>,
+        principal: Principal,
+        remote: RemoteSeries,
+        budget: &Budget,
+    ) -> Self {
         let (now_ms, limiter) =
             ((store.timestamps.now_us() / 1000).cast_signed(), store.series_limiter.clone());
-        let retention_ms = limiter
-            .config
-            .retention
-            .and_then(|it| i64::try_from(it.as_millis()).ok())
-            .unwrap_or(i64::MAX);
+        let retention_ms = limiter.retention_ms(&store.partitions);
         // A day is left before the limit of all records, because the samples arrive in the log later.
         let times = now_ms - retention_ms.min(-TIME_WINDOW_MS.start() - DAY_MS)
             ..=now_ms + CLOCK_SKEW_MS_MAX;
-        let reservation = SeriesReservation::new(limiter, principal.quota_account());
-        let (rejections, sources, source_indexes, hashers, new_series, key, field) =
-            Default::default();
+        let reservation = SeriesReservation::new(limiter, principal.clone());
+        let (rejections, sources, source_indexes, hashers, key, field) = Default::default();
         Self {
             rejections,
             store,
@@ -168,7 +180,7 @@ impl SampleBatch {
             current: 0,
             hashers,
             added: HashMap::with_capacity(USUAL_SAMPLES),
-            new_series,
+            budget: budget.child(DECODER_BYTES_MAX),
             reservation,
             remote,
             is_lookup: false,
@@ -180,8 +192,8 @@ impl SampleBatch {
 
     /// Whether the request has become too large to be stored. The caller must then stop adding to it.
     #[must_use]
-    pub const fn is_too_large(&self) -> bool {
-        self.bytes > RECORDS_BYTES_MAX
+    pub fn is_too_large(&self) -> bool {
+        self.bytes > RECORDS_BYTES_MAX || self.budget.check().is_err()
     }
 
     /// Makes a source the current one.
@@ -288,7 +300,15 @@ impl SampleBatch {
                 find_stored(other_kind);
             }
             let is_active = find_stored(own_kind);
+            let rejected = self.rejections.count();
             self.add_points(name, points, &stored, is_active);
+
+            let is_accepted = self.rejections.count() - rejected < points.len();
+            if is_accepted && !is_active && points.iter().any(|point| point.delta.is_some()) {
+                let source = &self.sources[self.current];
+                put_series_key(&mut self.key, labels, &source.topic, kind::DELTA_ID);
+                self.reservation.add_auxiliary(&self.key, &source.limited(&self.remote));
+            }
         }
         Ok(())
     }
@@ -321,7 +341,7 @@ impl SampleBatch {
                     "their time is missing, or over a day ahead of the broker's clock"
                 }
                 _ if *ms < *times.start() => {
-                    "they are older than the retention (--series-retention)"
+                    "they are older than the retention (--series-retention, or `aklight retention`)"
                 }
                 (Value::Float(value), _) if delta.is_some() && !value.is_finite() => {
                     "a delta must be a finite number"
@@ -337,21 +357,26 @@ impl SampleBatch {
                 self.rejections.add(reason, name, [*ordinal]);
                 continue;
             }
-            if !is_active && !self.new_series.contains(&id) {
-                if let Err(limit) = self.reservation.reserve(
-                    &source.topic,
-                    &source.partitions,
-                    self.remote.usage.get(&source.topic).copied(),
-                ) {
-                    self.rejections.add(
-                        &self.store.series_limiter.refuse(&self.principal, limit),
-                        name,
-                        [*ordinal],
-                    );
-                    continue;
-                }
-                self.new_series.insert(id);
+
+            let encoded = value.histogram().map(Histogram::encode);
+            let sample = NewSample {
+                series: &self.key,
+                ms: *ms,
+                value: encoded.as_deref().map_or(SampleValue::Number(hash), SampleValue::Object),
+            };
+            // The samples in the stores were compared above.
+            let stored = || StoredState { is_active, newest_ms: i64::MAX, has_conflict: false };
+            let refusal =
+                match self.reservation.add(&sample, || source.limited(&self.remote), stored) {
+                    Ok(SampleOutcome::Conflict) if delta.is_none() => Some(CONFLICT.to_owned()),
+                    Ok(_) => None,
+                    Err(limit) => Some(self.store.series_limiter.refuse(&self.principal, limit)),
+                };
+            if let Some(reason) = refusal {
+                self.rejections.add(&reason, name, [*ordinal]);
+                continue;
             }
+
             self.added.insert((id, *ms), hash);
             let writer = source.writers.entry((*ms, *delta)).or_insert_with(|| {
                 self.bytes +=
@@ -395,11 +420,15 @@ impl SampleBatch {
 
     /// Returns the topic and the payload of each record.
     pub(crate) fn take_records(&mut self) -> Vec<(String, Vec<u8>)> {
+        for source in self.sources.iter().filter(|source| !source.metadata.is_empty()) {
+            put_field_key(&mut self.key, &source.topic, METADATA_FIELD, kind::JSON);
+            self.reservation.add_auxiliary(&self.key, &source.limited(&self.remote));
+        }
+
         let mut records = Vec::new();
         for SourceRecords { job, instance, topic, writers, metadata, .. } in self.sources.drain(..)
         {
             let Some(&(ms, _)) = writers.keys().next() else { continue };
-            self.reservation.assign(&topic);
             let header = (!metadata.is_empty()).then(|| RecordHeader {
                 ts: Some(ms),
                 job,

@@ -1,7 +1,7 @@
 //! The one read path for samples: PromQL (`promql`), charts (`chart`), and rows for SQL and backtests (`rows`).
 //!
 //! A [`HistoryReader`] selects series in the stores of all partitions, and merges them. It returns only series whose
-//! topics its principal may read.
+//! topics its principal may read. It needs only the partitions that can hold the selected series.
 //!
 //! Invariant: a result is exact, or it is an error. A query that lacks a partition, a block, memory or time fails.
 
@@ -14,15 +14,16 @@ pub(crate) mod remote_series;
 mod rows;
 mod topics;
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission};
+use aklight_common::budget::{Budget, BudgetError};
+use aklight_common::series::{OWN_JOB, OWN_PREFIX, PREFIX};
 use aklight_common::{PartitionId, Pattern};
-use aklight_tsdb::{LabelMatcher, SelectRange, SelectedSeries, SeriesSet, TsdbError};
+use aklight_tsdb::{LabelMatcher, SelectRange, SelectedSeries, SeriesSet};
 pub use chart::{Chart, ChartLine, ChartRequest};
 pub use ingest::{Point, RejectedPoints, SampleBatch};
 pub use rows::{RowReader, RowSink};
@@ -32,93 +33,145 @@ use crate::blocking::block_on;
 use crate::error::StoreError;
 use crate::partition::query::{PartitionQuery, query_all};
 use crate::partition::{Partition, PartitionProxy};
-use crate::series::queries::{DaysQuery, LabelTextsQuery, SelectQuery};
+use crate::read::barrier::{self, ReadScope};
+use crate::series::queries::{DaysQuery, LabelValuesQuery, SelectQuery, select_readable};
 use crate::series::{self, TOPIC};
 use crate::store::Store;
-
-/// The query timeout. It equals Grafana's default timeout.
-const TIMEOUT_SECONDS: u64 = 30;
 
 /// Reads the series stores for one query. Its methods block.
 pub struct HistoryReader {
     store: Arc<Store>,
-    acl: Acl,
-    /// The partitions in the order of their ids, each with its local replica if there was one when the query began.
-    partitions: Vec<(Arc<PartitionProxy>, Option<Arc<Partition>>)>,
+    /// The topics that the principal may read, or `None` if it may read all.
+    readable: Option<Vec<Pattern>>,
+    /// The partitions that were brought up to date for this query, or `None` before the first.
+    confirmed: RefCell<Option<BTreeMap<PartitionId, ConfirmedPartition>>>,
     cancelled: CancellationToken,
-    deadline_us: u64,
-    /// The memory that the query has taken, in bytes.
-    bytes: Cell<usize>,
+    budget: Budget,
+}
+
+/// A partition, and its local replica if it had one when the query first needed it.
+#[derive(Clone)]
+struct ConfirmedPartition {
+    proxy: Arc<PartitionProxy>,
+    local: Option<Arc<Partition>>,
+}
+
+/// Returns the pattern of the topics that a matcher of [`TOPIC`] may accept.
+fn subtree(matcher: &LabelMatcher<'_>) -> Option<Pattern> {
+    let (parent, _) = matcher.prefix.rsplit_once('/')?;
+    Pattern::new(&format!("{parent}/#")).ok()
+}
+
+fn intersections(one: &[Pattern], other: &[Pattern]) -> Vec<Pattern> {
+    one.iter()
+        .flat_map(|pattern| other.iter().filter_map(|other| pattern.intersection(other)))
+        .collect()
 }
 
 impl HistoryReader {
-    /// Returns a reader that sees all records which this broker has committed. The query ends when `cancelled` is.
-    pub(crate) fn open(
+    /// Returns a reader that sees all records which any broker has acknowledged. Its waits end when `cancelled` is.
+    pub(crate) fn new(
         store: Arc<Store>,
-        acl: Acl,
+        acl: &Acl,
+        budget: Budget,
         cancelled: CancellationToken,
-    ) -> Result<Self, StoreError> {
-        let covering = store.partitions.covering(&series::sample_patterns());
-        let partitions = covering.into_iter().map(|proxy| (proxy.clone(), proxy.local())).collect();
-        let deadline_us = store.timestamps.now_us() + TIMEOUT_SECONDS * 1_000_000;
-        let reader = Self { store, acl, partitions, cancelled, deadline_us, bytes: Cell::new(0) };
-        for partition in reader.replicas() {
-            if !series::catch_up(partition, &|| reader.charge(0).is_err())? {
-                let text = format!(
+    ) -> Self {
+        let reads_all = acl.has(Permission::Read, &Pattern::all());
+        let readable = (!reads_all).then(|| acl.readable(&Pattern::all()));
+        Self { store, readable, confirmed: RefCell::default(), cancelled, budget }
+    }
+
+    /// Returns the budget of the query. A parser of the client's text must use it too.
+    #[must_use]
+    pub const fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// Returns the partitions that can hold readable series of these topics, in the order of their ids, after they have
+    /// caught up with their leaders.
+    fn partitions(&self, topics: &[Pattern]) -> Result<Vec<ConfirmedPartition>, StoreError> {
+        let mut topics = intersections(topics, &series::sample_patterns());
+        if let Some(readable) = &self.readable {
+            topics = intersections(&topics, readable);
+        }
+        if topics.is_empty() {
+            return Ok(Vec::new());
+        }
+        // The brokers' own series come from records of another topic.
+        let own = Vec::from_iter(Pattern::new(&format!("{PREFIX}{OWN_JOB}/+")));
+        if !intersections(&topics, &own).is_empty() {
+            topics.extend(Pattern::new(&format!("{OWN_PREFIX}#")));
+        }
+
+        let partitions = &self.store.partitions;
+        let wait_for = |scope: ReadScope<'_>| {
+            block_on(barrier::catch_up(partitions, scope, partitions.read_timeout()))
+                .map_err(|error| StoreError::Unavailable(error.to_string()))
+        };
+        let mut confirmed = self.confirmed.borrow_mut();
+        let is_first = confirmed.is_none();
+        if is_first {
+            // This also confirms the table of streams.
+            wait_for(ReadScope::Patterns(&topics))?;
+        }
+        let confirmed = confirmed.get_or_insert_default();
+        let needed = partitions.streams().covering(&topics);
+        let new: Vec<_> = needed.iter().copied().filter(|id| !confirmed.contains_key(id)).collect();
+        if !is_first && !new.is_empty() {
+            wait_for(ReadScope::Partitions(&new))?;
+        }
+
+        for proxy in partitions.select(new) {
+            let local = proxy.local();
+            if let Some(partition) = &local
+                && !series::catch_up(partition, &|| self.budget.check().is_err())?
+            {
+                return Err(StoreError::Unavailable(format!(
                     "the series store of partition {} is still being built from its log: try again",
                     partition.id
-                );
-                return Err(StoreError::Unavailable(text));
+                )));
             }
+            confirmed.insert(proxy.id, ConfirmedPartition { proxy, local });
         }
-        Ok(reader)
+        Ok(needed.iter().filter_map(|id| confirmed.get(id).cloned()).collect())
     }
 
-    fn replicas(&self) -> impl Iterator<Item = &Arc<Partition>> {
-        self.partitions.iter().filter_map(|(_, local)| local.as_ref())
-    }
-
-    /// Runs a query on those of the partitions that satisfy `is_needed` and are on other brokers.
+    /// Runs a query on those of the partitions that are on other brokers.
     fn query_remote<Q: PartitionQuery>(
         &self,
-        is_needed: impl Fn(PartitionId) -> bool,
+        partitions: &[ConfirmedPartition],
         query: &Q,
     ) -> Result<BTreeMap<PartitionId, Q::Output>, StoreError> {
-        let remote =
-            self.partitions.iter().filter(|(proxy, local)| local.is_none() && is_needed(proxy.id));
-        let proxies: Vec<_> = remote.map(|(proxy, _)| proxy.clone()).collect();
+        let remote = partitions.iter().filter(|partition| partition.local.is_none());
+        let proxies: Vec<_> = remote.map(|partition| partition.proxy.clone()).collect();
         if proxies.is_empty() {
             return Ok(BTreeMap::new());
         }
         let results = block_on(self.cancelled.run_until_cancelled(query_all(proxies, query)));
-        self.charge(0)?;
-        Ok(results
-            .transpose()?
-            .into_iter()
-            .flatten()
-            .map(|(proxy, output)| (proxy.id, output))
-            .collect())
-    }
-
-    /// Returns how much more memory the query may take, in bytes.
-    fn bytes_left(&self) -> usize {
-        self.store.series_limiter.config.query_bytes_max.saturating_sub(self.bytes.get())
+        let results = results.ok_or(BudgetError::Cancelled)?;
+        self.budget.check()?;
+        Ok(results?.into_iter().map(|(proxy, output)| (proxy.id, output)).collect())
     }
 
     /// Returns the query for the series on other brokers that satisfy all matchers, or `None` if there can be none.
     fn remote_selection(
         &self,
-        is_needed: impl Fn(PartitionId) -> bool,
+        partitions: &[ConfirmedPartition],
         matchers: &[LabelMatcher<'_>],
         range: &SelectRange,
     ) -> Result<Option<SelectQuery>, StoreError> {
         let labels = matchers.iter().filter(|it| it.predicate.is_some());
-        let labels = labels.map(|it| (Some(it.name.to_owned()), it.prefix.to_owned())).collect();
-        let query = LabelTextsQuery { labels, times: range.times.clone() };
+        let labels = labels.map(|it| (it.name.to_owned(), it.prefix.to_owned())).collect();
+        let query = LabelValuesQuery {
+            labels,
+            readable: self.readable.clone(),
+            times: range.times.clone(),
+            bytes_max: self.budget.bytes_left(),
+        };
         let mut found = match query.labels.is_empty() {
             true => Vec::new(),
             false => {
-                self.query_remote(is_needed, &query)?.into_values().map(Vec::into_iter).collect()
+                self.query_remote(partitions, &query)?.into_values().map(Vec::into_iter).collect()
             }
         };
         let resolve = |matcher: &LabelMatcher<'_>| {
@@ -139,7 +192,8 @@ impl HistoryReader {
             matchers,
             times: range.times.clone(),
             is_last_only: range.is_last_only,
-            bytes_max: self.bytes_left(),
+            bytes_max: self.budget.bytes_left(),
+            readable: self.readable.clone(),
             after: String::new(),
         }))
     }
@@ -152,22 +206,7 @@ impl HistoryReader {
 
     /// Adds to the memory of the query, in bytes. Fails if it has used up its memory or its time.
     fn charge(&self, bytes: usize) -> Result<(), StoreError> {
-        let bytes_max = self.store.series_limiter.config.query_bytes_max;
-        self.bytes.update(|taken| taken.saturating_add(bytes));
-        Err(StoreError::Refused(if self.bytes.get() > bytes_max {
-            format!(
-                "the query needs over {} MiB of memory: select fewer series, or use a longer step",
-                bytes_max >> 20
-            )
-        } else if self.cancelled.is_cancelled() {
-            "the client has closed the connection".to_owned()
-        } else if self.store.timestamps.now_us() > self.deadline_us {
-            format!(
-                "the query takes over {TIMEOUT_SECONDS} s: select fewer series, or a shorter time"
-            )
-        } else {
-            return Ok(());
-        }))
+        Ok(self.budget.charge(bytes)?)
     }
 
     /// Returns the days that may have samples, counted from the Unix epoch.
@@ -175,9 +214,11 @@ impl HistoryReader {
     /// # Errors
     /// Those of every query.
     pub fn days(&self) -> Result<BTreeSet<i64>, StoreError> {
-        let remote = self.query_remote(|_| true, &DaysQuery)?.into_values();
-        Ok(self
-            .replicas()
+        let partitions = self.partitions(&[Pattern::all()])?;
+        let remote = self.query_remote(&partitions, &DaysQuery)?.into_values();
+        Ok(partitions
+            .iter()
+            .flat_map(|partition| &partition.local)
             .map(|partition| partition.series().tsdb.days())
             .chain(remote)
             .flatten()
@@ -195,77 +236,78 @@ impl HistoryReader {
             &[LabelMatcher::satisfies(TOPIC, "", &|topic| !topic.is_empty())],
             times.clone().into(),
         )? {
-            self.charge(0)?;
-            let samples = series.samples(&times)?;
-            let objects: Vec<_> =
-                samples.objects.iter().map(|object| u64::from(crc32c::crc32c(object))).collect();
-            bytes.clear();
-            for (ms, value) in samples.iter() {
-                bytes.extend(ms.to_le_bytes());
-                bytes.extend(objects.get(value as usize).unwrap_or(&value.to_bits()).to_le_bytes());
-            }
-            if !bytes.is_empty() {
+            let chunks = series.chunks(&times)?;
+            let count_before = count;
+            let mut crc = crc32c::crc32c(series.labels.encoded().as_bytes());
+            let mut samples = aklight_tsdb::Samples::default();
+            for index in 0..chunks.infos.len() {
+                self.charge(0)?;
+                chunks.decode(index, &mut samples)?;
+                samples.retain(&times);
+                let objects: Vec<_> = samples
+                    .objects
+                    .iter()
+                    .map(|object| u64::from(crc32c::crc32c(object)))
+                    .collect();
+
+                bytes.clear();
+                for (ms, value) in samples.iter() {
+                    bytes.extend(ms.to_le_bytes());
+                    bytes.extend(
+                        objects.get(value as usize).unwrap_or(&value.to_bits()).to_le_bytes(),
+                    );
+                }
+                crc = crc32c::crc32c_append(crc, &bytes);
                 count += samples.times.len() as u64;
-                digest = digest.wrapping_add(
-                    crc32c::crc32c_append(
-                        crc32c::crc32c(series.labels.encoded().as_bytes()),
-                        &bytes,
-                    )
-                    .into(),
-                );
+            }
+            if count > count_before {
+                digest = digest.wrapping_add(crc.into());
             }
         }
         Ok((count, digest))
     }
 
-    fn reads_all(&self) -> bool {
-        self.acl.has(Permission::Read, &Pattern::all())
-    }
-
-    /// Returns the readable series that satisfy all matchers, in no particular order.
+    /// Like [`Self::select_in`], for the topics that begin with the prefix of the matcher for [`TOPIC`].
     fn select(
         &self,
         matchers: &[LabelMatcher<'_>],
         range: SelectRange,
     ) -> Result<Vec<SelectedSeries>, StoreError> {
-        let is_readable = |topic: &str| self.acl.can_read(topic.as_bytes());
-        let permission =
-            (!self.reads_all()).then(|| LabelMatcher::satisfies(TOPIC, "", &is_readable));
-        let matchers: Vec<_> = matchers.iter().copied().chain(permission).collect();
-        let mut set = SeriesSet::new(range.clone(), self.bytes_left());
-        // Skipping the other partitions also keeps their corrupt blocks from failing the query.
-        let subtree = matchers.iter().find(|it| it.name == TOPIC && it.prefix.ends_with('/'));
-        let covering = subtree
-            .and_then(|it| Pattern::new(&format!("{}#", it.prefix)).ok())
-            .map(|pattern| self.store.partitions.streams().covering(&[pattern]));
-        let is_needed = |id| covering.as_ref().is_none_or(|ids| ids.contains(&id));
-        let has_remote =
-            self.partitions.iter().any(|(proxy, local)| local.is_none() && is_needed(proxy.id));
+        let topics = matchers.iter().find(|matcher| matcher.name == TOPIC).and_then(subtree);
+        self.select_in(&[topics.unwrap_or_else(Pattern::all)], matchers, range)
+    }
+
+    /// Returns the readable series that satisfy all matchers, in no particular order. All of them must belong to `topics`,
+    /// because other partitions are not read.
+    fn select_in(
+        &self,
+        topics: &[Pattern],
+        matchers: &[LabelMatcher<'_>],
+        range: SelectRange,
+    ) -> Result<Vec<SelectedSeries>, StoreError> {
+        let partitions = self.partitions(topics)?;
+        let has_remote = partitions.iter().any(|partition| partition.local.is_none());
         let query =
-            if has_remote { self.remote_selection(is_needed, &matchers, &range)? } else { None };
-        let mut pages = query
-            .as_ref()
-            .map(|query| self.query_remote(is_needed, query))
-            .transpose()?
-            .unwrap_or_default();
-        for (proxy, local) in self.partitions.iter().filter(|(proxy, _)| is_needed(proxy.id)) {
-            while let Some((page, after)) = pages.remove(&proxy.id) {
+            if has_remote { self.remote_selection(&partitions, matchers, &range)? } else { None };
+        let mut pages = match &query {
+            Some(query) => self.query_remote(&partitions, query)?,
+            None => BTreeMap::new(),
+        };
+
+        let mut set = SeriesSet::new(range, self.budget.clone());
+        for partition in &partitions {
+            while let Some((page, after)) = pages.remove(&partition.proxy.id) {
                 set.import(&page.0)?;
                 if let Some((query, after)) = query.clone().zip(after) {
-                    pages.append(
-                        &mut self
-                            .query_remote(|id| id == proxy.id, &SelectQuery { after, ..query })?,
-                    );
+                    let next = SelectQuery { after, ..query };
+                    pages.append(&mut self.query_remote(std::slice::from_ref(partition), &next)?);
                 }
             }
-            let Some(partition) = local else { continue };
-            match partition.series().tsdb.select(&matchers, &mut set, &|| self.charge(0).is_err()) {
-                Err(TsdbError::Io(error)) if error.kind() == ErrorKind::Interrupted => {
-                    self.charge(0).and(Err(TsdbError::Io(error).into()))?
-                }
-                selected => selected?,
+            if let Some(local) = &partition.local {
+                select_readable(local, self.readable.as_deref(), matchers, &mut set)?;
             }
         }
-        self.charge(set.bytes()).map(|()| set.into_series())
+        self.budget.check()?;
+        Ok(set.into_series())
     }
 }

@@ -12,6 +12,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use aklight_common::Pattern;
+use aklight_common::budget::Budget;
 use aklight_common::histogram::Histogram;
 use aklight_common::labels::{Labels, NAME};
 use aklight_common::metrics::VALUE;
@@ -29,11 +31,10 @@ use super::containers::{ContainerView, is_container_topic};
 use super::topics::{is_sample_kind, public_labels};
 use crate::error::StoreError;
 use crate::series::decode::AlertSample;
-use crate::series::queries::LabelTextsQuery;
-use crate::series::{ALERT_FIELD, FIELD, KIND, TOPIC, kind};
+use crate::series::queries::{LabelTextsQuery, SeriesQuery};
+use crate::series::{ALERT_FIELD, FIELD, FILESYSTEM_METRIC, KIND, TOPIC, kind};
 
 const CUSTOM_METRIC: &str = "aklight_value";
-const FILESYSTEM_METRIC: &str = "aklight_filesystem_used_percent";
 const ALERTS: &str = "ALERTS";
 
 /// An alert has a sample at each multiple of this while it is pending or firing. It is the default evaluation interval of
@@ -53,6 +54,9 @@ pub enum ViewSource {
     Stored(SelectedSeries, Option<Box<ContainerView>>),
     Computed(DecodedChunk),
 }
+
+/// A decoded histogram takes up to this many times its stored size.
+const HISTOGRAM_EXPANSION: usize = 8;
 
 /// The chunks of a stored series, limited to the periods of its view.
 struct ViewChunks<'a> {
@@ -157,6 +161,10 @@ impl SeriesChunks for ViewChunks<'_> {
                 out.extend(samples.iter().map(|(ms, value)| Sample { ms, value: value.into() }))
             }
             None => {
+                let bytes: usize =
+                    samples.values.iter().map(|value| samples.object(*value).len()).sum();
+                Budget::from_bytes(aklight_tsdb::DECODED_BYTES_MAX)
+                    .charge(HISTOGRAM_EXPANSION * bytes)?;
                 for (ms, value) in samples.iter() {
                     let invalid =
                         || StoreError::Internal("a stored histogram is not valid".to_owned());
@@ -243,9 +251,26 @@ impl Querier for HistoryReader {
         Ok(())
     }
 
-    fn charge(&self, bytes: usize) -> Result<(), Error> {
-        Ok(Self::charge(self, bytes)?)
+    fn budget(&self) -> &Budget {
+        &self.budget
     }
+}
+
+/// Returns the topics that can hold senders' series which satisfy all matchers.
+fn sender_topics(matchers: &[Matcher]) -> Vec<Pattern> {
+    let only_value = |name: &str| {
+        matchers.iter().filter(|matcher| matcher.name == name).find_map(Matcher::only_value)
+    };
+    let job = only_value("job");
+    let instance = only_value("instance");
+
+    let topic = series::source_topic(job.unwrap_or_default(), instance.unwrap_or_default());
+    let levels = topic[series::PREFIX.len()..].split('/').zip([job, instance]);
+    let levels: Vec<_> =
+        levels.map(|(level, value)| if value.is_some() { level } else { "+" }).collect();
+    let patterns =
+        [series::PREFIX.to_owned() + &levels.join("/"), format!("{}+", series::RULES_PREFIX)];
+    patterns.iter().map(|text| Pattern::new(text).unwrap_or_else(|_| Pattern::all())).collect()
 }
 
 /// Returns the labels of the file system that a topic of a host describes.
@@ -288,8 +313,8 @@ impl HistoryReader {
             .chain(named)
             .chain([LabelMatcher::satisfies(KIND, "", &is_sample_kind)])
             .collect();
-        let selected = Self::select(
-            self,
+        let selected = self.select_in(
+            &sender_topics(request.matchers),
             &matchers,
             SelectRange { times: request.range.clone(), is_last_only: request.is_last_only },
         )?;
@@ -343,8 +368,8 @@ impl HistoryReader {
                 LabelMatcher::equals(FIELD, "fs_used_percent"),
                 LabelMatcher::equals(KIND, kind::NUMBER),
             ];
-            for series in Self::select(
-                self,
+            for series in self.select_in(
+                &Vec::from_iter(Pattern::new("metrics/docker/+/disk/#")),
                 &matchers,
                 SelectRange { times: request.range.clone(), is_last_only: request.is_last_only },
             )? {
@@ -455,8 +480,8 @@ impl HistoryReader {
             if !text.is_empty()
                 && !name.unwrap_or(text).starts_with(RESERVED_PREFIX)
                 && !texts.contains(text)
+                && self.budget.charge(2 * size_of::<String>() + text.len()).is_ok()
             {
-                self.bytes.update(|bytes| bytes + 2 * size_of::<String>() + text.len());
                 texts.insert(text.to_owned());
             }
         };
@@ -466,22 +491,19 @@ impl HistoryReader {
         } else {
             self.derived_views(&request)?
         };
-        if matchers.is_empty() && self.reads_all() {
+        if matchers.is_empty() && self.readable.is_none() {
+            let partitions = self.partitions(&sender_topics(&[]))?;
             let query = LabelTextsQuery {
-                labels: vec![(name.map(str::to_owned), String::new())],
+                name: name.map(str::to_owned),
                 times: request.range.clone(),
+                bytes_max: self.budget.bytes_left(),
             };
-            self.query_remote(|_| true, &query)?
-                .into_values()
-                .flatten()
-                .flatten()
-                .for_each(|text| add(&text));
-            for partition in self.replicas() {
-                partition.series().tsdb.label_texts(name, request.range.clone(), &mut |text| {
-                    if self.bytes.get() <= self.store.series_limiter.config.query_bytes_max {
-                        add(text);
-                    }
-                })?;
+            self.query_remote(&partitions, &query)?.values().flatten().for_each(|text| add(text));
+            for local in partitions.iter().flat_map(|partition| &partition.local) {
+                query
+                    .read(local, &self.budget.child(usize::MAX))?
+                    .iter()
+                    .for_each(|text| add(text));
             }
         } else {
             views.append(&mut self.sender_views(&request)?);

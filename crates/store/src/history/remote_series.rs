@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use aklight_common::partitioner::djb2;
 use aklight_common::series;
 use aklight_common::{PartitionId, boxed};
 use aklight_tsdb::Samples;
@@ -39,7 +38,7 @@ fn remote_partitions(
     let has_key = |id, key: &str| {
         streams
             .for_partition(id)
-            .is_some_and(|it| it.partitions_for(djb2(key.as_bytes()).into()).any(|it| it == id))
+            .is_some_and(|it| it.partitions_for(it.key_hash(key.as_bytes())).any(|it| it == id))
     };
     found.retain(|proxy| !proxy.is_local() && key.is_none_or(|key| has_key(proxy.id, key)));
     found
@@ -86,7 +85,7 @@ impl RemoteSeries {
             for (topic, active) in query.topics.into_iter().zip(result.active_by_topic) {
                 let usage = self.usage.entry(topic).or_default();
                 usage.source_active += active;
-                usage.broker_active = usage.broker_active.max(result.broker_active);
+                usage.broker_bytes = usage.broker_bytes.max(result.broker_bytes);
             }
         }
         Ok(())

@@ -7,22 +7,22 @@ use std::collections::{BTreeMap, btree_map};
 use std::io::Write;
 use std::ops::RangeInclusive;
 
+use aklight_common::budget::Budget;
 use aklight_common::histogram::Histogram;
 use aklight_common::labels::Labels;
 use aklight_common::sample::Value;
 use aklight_common::series::{MetricMetadata, sample_payload};
 use aklight_common::{PartitionOffsets, Pattern};
-use aklight_tsdb::{DAY_MS, Samples, SelectRange, SelectedSeries};
+use aklight_tsdb::{DAY_MS, DECODED_BYTES_MAX, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
-use super::HistoryReader;
 use super::topics::{MetadataReader, TopicSeries, field_of};
+use super::{ConfirmedPartition, HistoryReader};
 use crate::error::StoreError;
 use crate::series::queries::{RecentSamplesQuery, SeriesQuery};
 
-/// A topic is decoded a day at a time, or a minute at a time if a day has more samples than this.
-const WINDOW_SAMPLES_MAX: usize = 4 << 20;
-const SHORT_WINDOW_MS: i64 = 60_000;
+/// A topic is decoded a day at a time, or in pieces that take about this much memory, in bytes.
+const WINDOW_BYTES: usize = DECODED_BYTES_MAX / 2;
 
 /// The function that receives the topic, the time and the payload of each row.
 pub type RowSink<'a> = &'a mut dyn FnMut(&str, i64, &[u8]) -> bool;
@@ -55,7 +55,7 @@ impl TopicRows {
     /// Decodes the next window that may have samples. Returns false if there is none.
     fn load(&mut self, is_last_only: bool) -> Result<bool, StoreError> {
         let (series, times) = (&self.stored.series, self.remaining.clone());
-        let (mut first_ms, mut day_samples) = (None::<i64>, 0);
+        let mut first_ms = None;
         if is_last_only {
             for series in series {
                 first_ms = first_ms.max(series.last(&times)?.times.pop());
@@ -64,22 +64,21 @@ impl TopicRows {
             first_ms = series.iter().filter_map(|series| series.first_ms(&times)).min();
         }
         let Some(first_ms) = first_ms.filter(|ms| times.contains(ms)) else { return Ok(false) };
-        let window = |length_ms: i64| {
-            first_ms..=(first_ms - first_ms.rem_euclid(length_ms) + length_ms - 1).min(*times.end())
-        };
-        for series in series.iter().filter(|_| !is_last_only) {
-            day_samples += series.chunks(&window(DAY_MS))?.sample_count();
+
+        let mut end_ms = first_ms;
+        if !is_last_only {
+            end_ms = (first_ms - first_ms.rem_euclid(DAY_MS) + DAY_MS - 1).min(*times.end());
+            for field in series {
+                end_ms = field.window_end(&(first_ms..=end_ms), WINDOW_BYTES / series.len())?;
+            }
         }
-        let window = window(if is_last_only {
-            1
-        } else if day_samples > WINDOW_SAMPLES_MAX {
-            SHORT_WINDOW_MS
-        } else {
-            DAY_MS
-        });
+
+        let window = first_ms..=end_ms;
+        let budget = Budget::from_bytes(DECODED_BYTES_MAX);
+        self.columns.clear();
         self.columns = series
             .iter()
-            .map(|series| Ok((series.samples(&window)?, 0)))
+            .map(|series| Ok((series.samples_within(&window, &budget)?, 0)))
             .collect::<Result<_, StoreError>>()?;
         self.remaining = window.end() + 1..=*times.end();
         Ok(true)
@@ -240,13 +239,17 @@ impl HistoryReader {
         times: &RangeInclusive<i64>,
     ) -> Result<HashMap<Labels, Vec<i64>>, StoreError> {
         let mut found = HashMap::<_, Vec<_>>::default();
-        for (proxy, local) in self.partitions.iter().filter(|(proxy, _)| ends.contains(proxy.id)) {
+        // Only the partitions that the selection has read can have added samples to it.
+        let confirmed = self.confirmed.borrow().clone().unwrap_or_default();
+        for partition in confirmed.values().filter(|partition| ends.contains(partition.proxy.id)) {
+            let ConfirmedPartition { proxy, local } = partition;
             let (from, pattern, times) = (ends.get(proxy.id).0, pattern.clone(), times.clone());
-            let query = RecentSamplesQuery { from, pattern, times, bytes_max: self.bytes_left() };
+            let query =
+                RecentSamplesQuery { from, pattern, times, bytes_max: self.budget.bytes_left() };
             let samples = match local {
-                Some(local) => query.read(local, &|| self.charge(0).is_err()),
+                Some(local) => query.read(local, &self.budget.child(usize::MAX)),
                 None => self
-                    .query_remote(|id| id == proxy.id, &query)
+                    .query_remote(std::slice::from_ref(partition), &query)
                     .map(|it| it.into_values().next().unwrap_or_default()),
             };
             for (key, mut times) in self.charge(0).and(samples)? {

@@ -82,7 +82,7 @@ impl HistoryReader {
                 LabelMatcher::satisfies(TOPIC, literal_prefix(pattern), &has_fields),
                 LabelMatcher::satisfies(FIELD, "", &is_field),
             ];
-            for series in self.select(&matchers, range.clone())? {
+            for series in self.select_in(std::slice::from_ref(pattern), &matchers, range.clone())? {
                 topics.entry(series.labels.get(TOPIC).to_owned()).or_default().series.push(series);
             }
 

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use aklight_common::record::{Record, RecordBatchBuilder, Records};
+use aklight_common::record::{ProducerSequence, Record, RecordBatchBuilder, Records};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
@@ -72,16 +72,28 @@ pub struct StateOwner {
 pub struct Will {
     /// The body of a batch with this one record, in base64.
     record: String,
+    /// The account whose permissions and quotas apply; `None` without authentication.
+    pub(crate) account: Option<String>,
     /// How long the client may be disconnected before the record is stored, in milliseconds.
     pub delay_ms: u64,
 }
 
 impl Will {
     /// Creates a will from a record, whose topic must be valid.
-    pub(crate) fn new(record: &Record<'_>, delay_ms: u64) -> Self {
+    pub(crate) fn new(record: &Record<'_>, account: Option<&str>, delay_ms: u64) -> Self {
+        // With a producer id of its own, the record is stored once, whoever publishes it and however often.
+        let producer =
+            format!("{}:will.{:016x}", account.unwrap_or_default(), rand::random::<u64>());
         let mut body = RecordBatchBuilder::new();
-        body.push(record);
-        Self { record: STANDARD.encode(body.finish().bytes), delay_ms }
+        body.push(&Record {
+            sequence: Some(ProducerSequence { producer: &producer, sequence: 1 }),
+            ..*record
+        });
+        Self {
+            record: STANDARD.encode(body.finish().bytes),
+            account: account.map(str::to_owned),
+            delay_ms,
+        }
     }
 
     /// Decodes the will's record and passes it to `f`. Returns `None` if the record cannot be decoded.

@@ -165,6 +165,11 @@ impl TransactionTable {
         self.producers.get(key)
     }
 
+    /// Returns all producers, in the order of their keys.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &Arc<TransactionalProducer>)> {
+        self.producers.iter()
+    }
+
     /// Returns the producers whose transaction is ongoing or prepared, in the order of their keys.
     pub fn unfinished(&self) -> impl Iterator<Item = (&String, &Arc<TransactionalProducer>)> {
         self.unfinished.iter().filter_map(|key| self.producers.get_key_value(key))

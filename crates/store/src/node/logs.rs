@@ -14,8 +14,11 @@ use aklight_log::{Log, OpenError, OpenReport};
 use futures_util::future::{try_join, try_join_all};
 
 use super::{NodeContext, NodeError};
+use crate::base::BaseDir;
 use crate::config::PARTITIONS_DEFAULT;
 use crate::data_dir::DataDir;
+use crate::partition::lost::create_lost_partition;
+use crate::replication::Peer;
 use crate::replication::{GroupId, spawn_blocking_io};
 
 /// The logs of a starting broker.
@@ -61,6 +64,26 @@ impl NodeContext {
         Ok(OpenedLogs { metadata, partitions })
     }
 
+    /// Checks that the only copy of a partition exists, or replaces it if an operator has accepted its loss.
+    pub(super) fn check_only_replica(&self, id: PartitionId) -> Result<(), NodeError> {
+        let configured = self.config.peers.iter().find(|peer| peer.id == self.config.broker);
+        let me = Peer {
+            id: self.config.broker,
+            address: configured.map(|peer| peer.address.clone()).unwrap_or_default(),
+        };
+        let create = |path: &Path| {
+            let dir = BaseDir::local(self.environment.disk.clone(), path.to_owned());
+            create_lost_partition(dir, &[me], self.timestamps.now_us(), self.timestamps.clock())
+        };
+        if self.data_dir.check_only_replica(id, create)? {
+            let text = format!(
+                "all records of partition {id} are lost: readers get an error for them, and its objects in the object store are kept"
+            );
+            self.events.error("corruption", text);
+        }
+        Ok(())
+    }
+
     pub(super) async fn open(
         &self,
         id: GroupId,
@@ -83,13 +106,19 @@ impl NodeContext {
     /// Adds an event for each problem that was found when a log was opened, such as corruption or an unfinished write.
     fn report_recovery(&self, id: GroupId, report: &OpenReport) {
         for corruption in &report.corruptions {
+            let lost = if corruption.from < corruption.resume {
+                format!("offsets {} to {} (exclusive) are", corruption.from, corruption.resume)
+            } else {
+                format!(
+                    "an entry without records before offset {}, such as the outcome of a transaction, is",
+                    corruption.resume
+                )
+            };
             let text = format!(
-                "{id}: {} is corrupt at byte {} for {} bytes: offsets {} to {} (exclusive) are lost on this broker; the corrupt bytes are kept in {}",
+                "{id}: {} is corrupt at byte {} for {} bytes: {lost} lost on this broker; the corrupt bytes are kept in {}",
                 corruption.segment.display(),
                 corruption.position,
                 corruption.bytes,
-                corruption.from,
-                corruption.resume,
                 corruption.file.display(),
             );
             self.events.error("corruption", text);

@@ -165,8 +165,7 @@ impl PartitionActor {
             AppendRoute::Leader(leader) => leader.deadline(),
             AppendRoute::Follower(follower) => follower.deadline(),
         };
-        // Only the first batch in the queue is checked. The others were accepted later, so their deadlines are later.
-        self.state.queue.front().and_then(PendingBatch::deadline).into_iter().chain(route).min()
+        self.state.queue.iter().filter_map(PendingBatch::deadline).chain(route).min()
     }
 
     /// Replies with an error to the callers whose deadline has passed.
@@ -177,15 +176,19 @@ impl PartitionActor {
             AppendRoute::Leader(leader) => leader.expire_waiters(now),
             AppendRoute::Follower(follower) => follower.expire_waiters(now),
         }
-        while let Some(first) = self.state.queue.front()
-            && first.deadline().is_none_or(|deadline| deadline <= now)
+        if self
+            .state
+            .queue
+            .iter()
+            .any(|batch| batch.deadline().is_none_or(|deadline| deadline <= now))
         {
-            let Some(first) = self.state.queue.pop_front() else { break };
-            let error =
-                |_: &BatchWaiter| no_leader_error(self.leader.replica().map(|it| &*it.proposer));
-            if let Some(remaining) = first.retain(|waiter| waiter.deadline > now, error) {
-                self.state.queue.push_front(remaining);
-            }
+            let error = |_: &BatchWaiter| {
+                no_leader_error(self.leader.replica().map(|replica| &*replica.proposer))
+            };
+            let queue = std::mem::take(&mut self.state.queue).into_iter();
+            self.state.queue = queue
+                .filter_map(|batch| batch.retain(|waiter| waiter.deadline > now, error))
+                .collect();
         }
     }
 

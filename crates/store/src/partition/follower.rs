@@ -53,14 +53,14 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this broker waits for outstanding responses from a leader that has lost its role.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long this broker waits for the leader's response to a batch before it replaces the stream with a new one. A
-/// working leader responds within half of this time, even if only to report that the result is not known.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer than its timeout this broker waits for the response to a batch, before it replaces the stream with a new
+/// one. A working leader responds within the timeout, even if only to report that the result is not known.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(5);
 
 /// A batch that was sent to the leader and has no response yet.
 struct InFlightBatch {
     batch: PendingBatch,
-    sent_at: Instant,
+    response_deadline: Instant,
 }
 
 enum ConnectionState {
@@ -157,15 +157,17 @@ impl FollowerState {
     /// Sends a batch to the leader.
     pub(super) fn send(&mut self, batch: PendingBatch, now: Instant) {
         let PendingBatch { sequenced, streams_version, .. } = batch;
+        let timeout = batch.forward_timeout(now);
         let message =
-            ForwardRequest::Batch { body: batch.body.clone(), sequenced, streams_version };
+            ForwardRequest::Batch { body: batch.body.clone(), sequenced, streams_version, timeout };
         self.bytes += batch.len();
         if self.bodies.try_send(message.encode()).is_err() {
             // The channel `bodies` closes when the stream to the leader ends. So this batch was not sent.
             self.rejected.push(batch);
             return self.end("the stream to the leader broke");
         }
-        self.in_flight.push_back(InFlightBatch { batch, sent_at: now });
+        self.in_flight
+            .push_back(InFlightBatch { batch, response_deadline: now + timeout + RESPONSE_MARGIN });
     }
 
     /// Waits for the leader's next response, and passes it to the callers. This method is cancel-safe.
@@ -230,8 +232,7 @@ impl FollowerState {
     /// the time at which the stream is to be closed.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let in_flight = self.in_flight.iter().filter_map(|entry| entry.batch.deadline());
-        let response_deadline =
-            self.in_flight.front().map(|entry| entry.sent_at + RESPONSE_TIMEOUT);
+        let response_deadline = self.in_flight.front().map(|entry| entry.response_deadline);
         let is_opening = !matches!(self.state, ConnectionState::Open(_) | ConnectionState::Ended);
         let handshake_deadline = is_opening.then_some(self.started_at + HANDSHAKE_TIMEOUT);
         let stream_deadlines = [response_deadline, handshake_deadline, self.drain_deadline];
@@ -247,7 +248,7 @@ impl FollowerState {
         }
         let is_open = matches!(self.state, ConnectionState::Open(_));
         if !is_open && self.started_at + HANDSHAKE_TIMEOUT <= now
-            || self.in_flight.front().is_some_and(|entry| entry.sent_at + RESPONSE_TIMEOUT <= now)
+            || self.in_flight.front().is_some_and(|entry| entry.response_deadline <= now)
             || self.drain_deadline.is_some_and(|drain_deadline| drain_deadline <= now)
         {
             self.end("the leader of the partition does not respond");

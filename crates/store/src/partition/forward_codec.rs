@@ -6,7 +6,7 @@
 //!   1 batch            number of records (u32), number of records with a sequence number (u32),
 //!                      time of the first record (u64), time of the last record (u64),
 //!                      length of the body (u32), body (see `aklight_common::record`),
-//!                      version of the table of streams (u64)
+//!                      version of the table of streams (u64), timeout in milliseconds (u32)
 //!
 //! response = kind (u8), and what belongs to the kind:
 //!   0 accepted         nothing
@@ -24,6 +24,7 @@
 //! `crate::peer_message` describes the rules that all messages between brokers follow.
 
 use std::io;
+use std::time::Duration;
 
 use aklight_common::Offset;
 use aklight_common::record::RecordBatch;
@@ -44,7 +45,7 @@ pub(super) enum ForwardRequest {
     /// Checks that the broker leads. This is always the first message.
     Handshake,
     /// Records for the leader to store. `sequenced` of them have a sequence number (PRODUCE_ONCE).
-    Batch { body: RecordBatch, sequenced: u32, streams_version: u64 },
+    Batch { body: RecordBatch, sequenced: u32, streams_version: u64, timeout: Duration },
 }
 
 /// The response of a partition's leader to another broker.
@@ -57,7 +58,7 @@ pub(super) enum ForwardResponse {
 }
 
 /// The size of a batch message without its body, in bytes.
-const HEADER_BYTES: usize = 41;
+const HEADER_BYTES: usize = 41 + 4;
 
 impl ForwardRequest {
     pub(super) fn encode(&self) -> Bytes {
@@ -68,12 +69,13 @@ impl ForwardRequest {
         let mut out = with_checksum(HEADER_BYTES + length);
         match self {
             Self::Handshake => out.put_u8(0),
-            Self::Batch { body, sequenced, streams_version } => {
+            Self::Batch { body, sequenced, streams_version, timeout } => {
                 out.put_u8(1);
                 out.put_u32_le(body.records);
                 out.put_u32_le(*sequenced);
                 put_record_batch_tail(&mut out, body);
                 out.put_u64_le(*streams_version);
+                out.put_u32_le(timeout.as_millis().try_into().unwrap_or(u32::MAX));
             }
         }
         seal(out)
@@ -89,7 +91,8 @@ impl ForwardRequest {
                 let body = get_record_batch_tail(&mut message, records)?;
                 validate_batch(&body, sequenced)?;
                 let streams_version = get_u64(&mut message)?;
-                Ok(Self::Batch { body, sequenced, streams_version })
+                let timeout = Duration::from_millis(get_u32(&mut message)?.into());
+                Ok(Self::Batch { body, sequenced, streams_version, timeout })
             }
             _ => Err(decode_error("this release does not know its kind")),
         }
@@ -216,7 +219,12 @@ mod tests {
                 let record = Record::new("a/b", key.as_bytes(), payload);
                 builder.push(&Record { time_us, sequence, ..record });
             }
-            ForwardRequest::Batch { body: builder.finish(), sequenced: found, streams_version: 0 }
+            ForwardRequest::Batch {
+                body: builder.finish(),
+                sequenced: found,
+                streams_version: 0,
+                timeout: Duration::ZERO,
+            }
         })
     }
 
@@ -253,7 +261,13 @@ mod tests {
             let slash = bytes.iter().position(|b| *b == b'/').expect("a slash in the topic");
             bytes[slash] = byte;
             let body = RecordBatch { bytes: bytes.into(), ..body.clone() };
-            let message = ForwardRequest::Batch { body, sequenced: 0, streams_version: 0 }.encode();
+            let message = ForwardRequest::Batch {
+                body,
+                sequenced: 0,
+                streams_version: 0,
+                timeout: Duration::ZERO,
+            }
+            .encode();
             let decoded = ForwardRequest::decode(message);
             assert_eq!(decoded.is_ok(), is_accepted, "{}", byte.escape_ascii());
         }
@@ -294,7 +308,13 @@ mod tests {
         let body = builder.finish();
         let decode = |body: RecordBatch, sequenced| {
             ForwardRequest::decode(
-                ForwardRequest::Batch { body, sequenced, streams_version: 0 }.encode(),
+                ForwardRequest::Batch {
+                    body,
+                    sequenced,
+                    streams_version: 0,
+                    timeout: Duration::ZERO,
+                }
+                .encode(),
             )
             .is_ok()
         };

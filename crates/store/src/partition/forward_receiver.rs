@@ -6,10 +6,13 @@
 //! broker no longer leads. No later batch of the stream is stored, and the sender may rely on that (see
 //! `forward_session.rs`).
 //!
+//! After any other failure, the later batches are rejected in the same way, so that they overtake no refused record.
+//!
 //! The memory for these records is limited here, separately from this broker's own memory budget for records. Otherwise
 //! two brokers that forward records to each other could wait for each other's memory.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_common::BrokerId;
 use aklight_common::queue::TOPIC_PREFIX;
@@ -20,6 +23,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::{Semaphore, watch};
 
+use super::FirstFailure;
 use super::append_result::ProduceError;
 use super::forward_codec::{ForwardRequest, ForwardResponse};
 use super::forward_session::{ForwardSessionId, ForwardSessions};
@@ -79,6 +83,7 @@ impl ForwardReceiver {
             from,
             check,
             session: None,
+            order: FirstFailure::default(),
             is_closed: false,
         };
         let pending_responses =
@@ -113,6 +118,7 @@ struct ForwardConnection {
     from: BrokerId,
     check: ForwardCheck,
     session: Option<ForwardSessionId>,
+    order: FirstFailure,
     is_closed: bool,
 }
 
@@ -120,9 +126,10 @@ impl ForwardConnection {
     async fn handle_request(&mut self, body: Bytes) -> PendingResponse {
         match (ForwardRequest::decode(body), self.session) {
             (Ok(ForwardRequest::Handshake), None) => self.handshake(),
-            (Ok(ForwardRequest::Batch { body, sequenced, streams_version }), Some(session)) => {
-                self.submit(body, sequenced, streams_version, session).await
-            }
+            (
+                Ok(ForwardRequest::Batch { body, sequenced, streams_version, timeout }),
+                Some(session),
+            ) => self.submit(body, sequenced, streams_version, timeout, session).await,
             (Ok(_), _) => PendingResponse::Refused(PeerError::refused(
                 "a stream of records must begin with a single handshake",
             )),
@@ -140,16 +147,19 @@ impl ForwardConnection {
     }
 
     async fn submit(
-        &self,
+        &mut self,
         body: RecordBatch,
         sequenced: u32,
         streams_version: u64,
+        timeout: Duration,
         session: ForwardSessionId,
     ) -> PendingResponse {
         if let Err(reason) = (self.check)(&body).await {
-            return PendingResponse::Ready(ForwardResponse::Batch(Err(ProduceError::NotStored(
-                reason,
-            ))));
+            let error = ProduceError::NotStored(reason);
+            // The earlier batches may still wait, and are not affected.
+            self.order = FirstFailure::default();
+            self.order.set(&error);
+            return PendingResponse::Ready(ForwardResponse::Batch(Err(error)));
         }
         let bytes = u32::try_from(body.bytes.len()).unwrap_or(BYTES_MAX);
         let memory = self.receiver.memory.clone();
@@ -163,6 +173,8 @@ impl ForwardConnection {
         let batch = batch
             .with_messages(has_messages)
             .with_streams_version(streams_version)
+            .with_timeout(timeout)
+            .with_order(Some(self.order.clone()))
             .with_session(session);
         match self.receiver.mailbox.send(batch).await {
             Ok(()) => PendingResponse::Waiting(result),

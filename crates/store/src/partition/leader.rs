@@ -14,6 +14,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use aklight_common::record::RecordBatch;
 use aklight_common::{Offset, Term};
@@ -112,6 +113,8 @@ pub(super) struct LeaderState {
     rejected: Vec<PendingBatch>,
     /// Whether this leader has stopped proposing batches.
     is_stopped: bool,
+    /// Whether a proposal has failed. That is known before the earlier ones complete, and no later one may be stored.
+    has_failure: Arc<AtomicBool>,
     /// The time of the newest record that was proposed.
     latest_us: u64,
 }
@@ -131,6 +134,7 @@ impl LeaderState {
             base_offsets: VecDeque::new(),
             rejected: Vec::new(),
             is_stopped: false,
+            has_failure: Arc::default(),
             latest_us: applied_state.latest_us(),
             applied_state,
         }
@@ -147,6 +151,7 @@ impl LeaderState {
 
     pub(super) fn has_capacity(&self) -> bool {
         !self.is_stopped
+            && !self.has_failure.load(Ordering::Relaxed)
             && self.in_flight.len() < PROPOSALS_MAX
             && !self.in_flight.back().is_some_and(|entry| entry.accepted.has_gapless())
     }
@@ -187,6 +192,7 @@ impl LeaderState {
 
     /// Removes duplicate records from a batch, and proposes the rest.
     pub(super) async fn send(&mut self, batch: PendingBatch) {
+        let Some(batch) = batch.retain_ordered() else { return };
         let Some(batch) = self.applied_state.admission.admit(batch, &self.applied_state) else {
             return;
         };
@@ -231,7 +237,15 @@ impl LeaderState {
         let proposal_id = self.proposal_id;
         let proposal = InFlightProposal { proposal_id, batch, accepted, outcomes, assignments };
         self.in_flight.push_back(proposal);
-        self.commit_futures.push_back(result);
+        if self.commit_futures.is_empty() {
+            self.commit_futures.push_back(result);
+        } else {
+            let has_failure = self.has_failure.clone();
+            let observed = async move {
+                result.await.inspect_err(|_| has_failure.store(true, Ordering::Relaxed))
+            };
+            self.commit_futures.push_back(Box::pin(observed));
+        }
         self.proposal_id += 1;
     }
 

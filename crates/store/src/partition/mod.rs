@@ -28,6 +28,7 @@ mod forward_session;
 pub mod lag_cache;
 mod leader;
 mod leader_tracker;
+pub mod lost;
 mod mailbox;
 pub mod offset_ranges;
 mod pending_batch;
@@ -49,6 +50,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::clock::SharedClock;
 use aklight_common::record::RecordBatch;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern, RaftIndex, Term};
 use aklight_log::{Log, TopicCounts};
@@ -59,8 +61,8 @@ use forward_receiver::ForwardReceiver;
 use forward_session::ForwardSessions;
 use futures_util::stream::BoxStream;
 use mailbox::Mailbox;
-pub use pending_batch::PendingBatch;
 use pending_batch::ResponseReceiver;
+pub use pending_batch::{FirstFailure, PendingBatch};
 pub use proxy::{PartitionProxy, PartitionState, ProxyContext};
 use queues::PartitionQueues;
 use retained::RetainedRecords;
@@ -90,6 +92,12 @@ const MAILBOX_BATCHES_MAX: usize = 1024;
 /// for a second election if the first has no winner.
 pub const PRODUCE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Brokers use producer ids with this prefix when they move messages between queues. Clients may not use such ids.
+pub const MOVE_PRODUCER_PREFIX: &str = "$queue.";
+
+/// How long a backup keeps messages from moving between queues. It needs a few round trips between the brokers.
+const MOVES_PAUSE: Duration = Duration::from_secs(1);
+
 /// The longest time between two requests of a backup for which a partition stays pinned.
 const PIN_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -108,6 +116,7 @@ pub struct Partition {
     pub(crate) move_ready: Notify,
     /// Until when a backup needs the log and the files to stay as they are.
     pinned_until: parking_lot::Mutex<Option<Instant>>,
+    moves_paused_until: parking_lot::Mutex<Option<Instant>>,
     /// The counts for other brokers. That for this broker's own clients is locked while they wait for other brokers.
     pub(crate) lag_cache: tokio::sync::Mutex<lag_cache::LagCache>,
 
@@ -136,6 +145,7 @@ impl Partition {
             queues: state_machine.applied_state.queues.clone(),
             move_ready: Notify::new(),
             pinned_until: Default::default(),
+            moves_paused_until: Default::default(),
             lag_cache: Default::default(),
             id: proxy.id,
             log: group.log().clone(),
@@ -218,6 +228,20 @@ impl Partition {
             .filter(|it| it.object.is_some() && it.end <= remote.start);
         objects.any(|file| remote.segments.iter().all(|it| it.file != file))
             || blocks.iter().any(|it| it.is_remote && Some(it.day()) <= remote.last_deleted_day)
+    }
+
+    /// Makes this broker move no message of the partition to another queue for a moment.
+    pub fn pause_moves(&self) {
+        *self.moves_paused_until.lock() = Some(Instant::now() + MOVES_PAUSE);
+    }
+
+    pub fn are_moves_paused(&self) -> bool {
+        self.moves_paused_until.lock().is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Returns a number that rises whenever this replica applies messages that have moved from another queue.
+    pub fn received_moves(&self) -> u64 {
+        self.applied_state.received_moves.load(std::sync::atomic::Ordering::Acquire)
     }
 
     pub fn is_pinned(&self) -> bool {
@@ -319,6 +343,11 @@ impl Partition {
     /// the timestamps of records.
     pub fn now_us(&self) -> u64 {
         self.applied_state.timestamps.now_us()
+    }
+
+    /// Returns the host's clock.
+    pub fn clock(&self) -> SharedClock {
+        self.applied_state.timestamps.clock()
     }
 
     /// Returns the index of retained records.

@@ -7,6 +7,9 @@
 //! Each waiter is notified once, at its deadline at the latest. The caller's share of the memory budget is released
 //! only when the outcome of its records is known, which may be after the deadline.
 
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
 use aklight_common::record::{RawRecord, RecordBatch, RecordBatchBuilder};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
@@ -22,6 +25,27 @@ type ResponseSender = oneshot::Sender<Result<AppendResult, ProduceError>>;
 /// The channel on which a caller gets its response.
 pub(super) type ResponseReceiver = oneshot::Receiver<Result<AppendResult, ProduceError>>;
 
+/// The first failure among batches that must be stored in their order. Those that are not proposed yet are then refused.
+#[derive(Debug, Clone, Default)]
+pub struct FirstFailure(Arc<OnceLock<ProduceError>>);
+
+impl FirstFailure {
+    /// Why the later records are refused.
+    pub const REASON: &str = "this record could overtake one that was refused: send the refused records again, in their order";
+
+    pub fn has_failed(&self) -> bool {
+        self.0.get().is_some()
+    }
+
+    /// Records a failure, unless there was one before.
+    pub fn set(&self, error: &ProduceError) {
+        self.0.get_or_init(|| match error {
+            ProduceError::DiskFull(_) => error.clone(),
+            _ => ProduceError::NotStored(Self::REASON.to_owned()),
+        });
+    }
+}
+
 /// A caller that waits until its records in a [`PendingBatch`] are stored.
 #[derive(Debug)]
 pub(super) struct BatchWaiter {
@@ -33,6 +57,7 @@ pub(super) struct BatchWaiter {
     /// The stream over which another broker sent the records, if one did.
     pub(super) from: Option<ForwardSessionId>,
     reply: Option<ResponseSender>,
+    order: Option<FirstFailure>,
     /// The records' share of a memory budget. It is `None` only for the records that the leader writes itself, because
     /// the leader writes one batch at a time.
     permit: Option<OwnedSemaphorePermit>,
@@ -99,6 +124,7 @@ impl PendingBatch {
             deadline: Instant::now() + PRODUCE_TIMEOUT,
             from: None,
             reply: Some(reply),
+            order: None,
             permit,
         };
         let (has_messages, streams_version) = (false, u64::MAX);
@@ -126,6 +152,32 @@ impl PendingBatch {
     #[must_use]
     pub fn with_messages(self, has_messages: bool) -> Self {
         Self { has_messages, ..self }
+    }
+
+    /// Makes the batch fail instead of overtaking an earlier one that has failed.
+    #[must_use]
+    pub fn with_order(mut self, order: Option<FirstFailure>) -> Self {
+        self.waiters[0].order = order;
+        self
+    }
+
+    /// Replaces [`PRODUCE_TIMEOUT`].
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.waiters[0].deadline = self.waiters[0].deadline + timeout - PRODUCE_TIMEOUT;
+        self
+    }
+
+    /// Returns how long the leader has for the batch if it is forwarded at `now`.
+    pub(super) fn forward_timeout(&self, now: Instant) -> Duration {
+        let timeouts =
+            self.waiters.iter().map(|waiter| waiter.deadline.saturating_duration_since(now));
+        timeouts.fold(PRODUCE_TIMEOUT, Duration::max)
+    }
+
+    /// Refuses the records that would overtake earlier ones. Returns the others.
+    pub(super) fn retain_ordered(self) -> Option<Self> {
+        self.retain(|_| true, |_| ProduceError::NotLeader)
     }
 
     /// Marks the records as forwarded by another broker over `session`.
@@ -188,21 +240,26 @@ impl PendingBatch {
     }
 
     /// Filters a batch that may hold the records of several callers. Each caller for which `predicate` returns false
-    /// gets an error, and that caller's records are removed. Returns `None` if no caller is left.
+    /// gets an error, and that caller's records are removed, as are those that would overtake them. Returns `None` if no caller is left.
     pub(super) fn retain(
         mut self,
         predicate: impl Fn(&BatchWaiter) -> bool,
         error: impl Fn(&BatchWaiter) -> ProduceError,
     ) -> Option<Self> {
-        if self.waiters.iter().all(&predicate) {
+        if self.waiters.iter().all(|waiter| predicate(waiter) && waiter.order_error().is_none()) {
             return Some(self);
         }
-        let (retained, rejected): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.waiters).into_iter().partition(&predicate);
-        for mut waiter in rejected {
-            let error = error(&waiter);
-            waiter.notify(Err(error));
+
+        let mut retained = Vec::new();
+        for mut waiter in std::mem::take(&mut self.waiters) {
+            let error =
+                if predicate(&waiter) { waiter.order_error() } else { Some(error(&waiter)) };
+            match error {
+                Some(error) => waiter.notify(Err(error)),
+                None => retained.push(waiter),
+            }
         }
+
         let mut builder = MergeBuilder::default();
         let mut waiters = Vec::with_capacity(retained.len());
         for entry in retained {
@@ -253,7 +310,17 @@ impl BatchWaiter {
         self.permit.is_none()
     }
 
+    /// Returns the error for these records, if earlier ones have failed. Another broker gets them back, because only it
+    /// knows which of them come from the same producer.
+    fn order_error(&self) -> Option<ProduceError> {
+        let error = self.order.as_ref()?.0.get()?;
+        Some(if self.from.is_some() { ProduceError::NotLeader } else { error.clone() })
+    }
+
     fn notify(&mut self, result: Result<AppendResult, ProduceError>) {
+        if let (Some(order), Err(error)) = (&self.order, &result) {
+            order.set(error);
+        }
         if let Some(reply) = self.reply.take() {
             // A connection that is closed needs no response. Its records are processed regardless.
             let _ = reply.send(result);

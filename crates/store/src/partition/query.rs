@@ -200,21 +200,42 @@ impl PartitionProxy {
                 let wait = deadline.saturating_duration_since(Instant::now());
                 return query_remote(std::slice::from_ref(self), query, wait).await.swap_remove(0);
             };
-            let result = match local.group().role().leader(me).filter(|leader| *leader != me) {
-                None => query.run(&local).await,
-                Some(leader) => match call(leader, vec![self], query).await {
-                    Ok(mut responses) => responses
-                        .swap_remove(0)
-                        .map(|(_, output)| downcast::<Q>(output))
-                        .map_err(Into::into),
-                    Err(error) => Err(StoreError::Unavailable(format!("broker {leader} {error}"))),
-                },
-            };
+            let result =
+                self.query_broker(local.group().role().leader(me).unwrap_or(me), query).await;
             if result.is_ok() || self.is_deleted() || Instant::now() >= deadline {
                 return result;
             }
             sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Returns the brokers that have a complete replica.
+    pub fn replica_brokers(&self) -> Vec<BrokerId> {
+        let streams = self.context.streams.borrow().clone();
+        match streams.assignment(self.id) {
+            Some(assignment) => assignment.replicas.iter().copied().map(BrokerId).collect(),
+            None => self.local().map(|local| local.group().voters()).unwrap_or_default(),
+        }
+    }
+
+    /// Runs a query once, on the replica of one broker.
+    ///
+    /// # Errors
+    /// `Unavailable` if that broker does not respond or has no replica, and the errors of the query.
+    pub async fn query_broker<Q: PartitionQuery>(
+        &self,
+        broker: BrokerId,
+        query: &Q,
+    ) -> Result<Q::Output, StoreError> {
+        if broker == self.context.peers.me()
+            && let Some(local) = self.local()
+        {
+            return query.run_erased(&local).await.map(downcast::<Q>);
+        }
+        let responses = call(broker, vec![self], query).await;
+        let mut responses = responses
+            .map_err(|error| StoreError::Unavailable(format!("broker {broker} {error}")))?;
+        Ok(downcast::<Q>(responses.swap_remove(0)?.1))
     }
 
     /// Whether the partition's stream was deleted.

@@ -58,6 +58,8 @@ struct CachedRanges {
     /// The keys and sizes of the ranges, oldest first.
     order: VecDeque<((PartitionId, Offset), usize)>,
     bytes: usize,
+    /// The first offset and the error of the last request that has failed, for each partition.
+    errors: BTreeMap<PartitionId, (Offset, String)>,
     /// The first offset of each running request.
     requested: BTreeSet<(PartitionId, Offset)>,
 }
@@ -89,6 +91,18 @@ impl RemoteCache {
     /// Registers a request. Returns false if the same one is running.
     pub fn begin_request(&self, id: PartitionId, from: Offset) -> bool {
         self.ranges.lock().requested.insert((id, from))
+    }
+
+    /// Records why the records from `from` on cannot be read.
+    pub fn set_error(&self, id: PartitionId, from: Offset, error: String) {
+        self.ranges.lock().errors.insert(id, (from, error));
+    }
+
+    /// Returns the reason if the partition's last request that has failed was for the records from `from` on.
+    pub fn error(&self, id: PartitionId, from: Offset) -> Option<String> {
+        let ranges = self.ranges.lock();
+        let (failed, error) = ranges.errors.get(&id)?;
+        (*failed == from).then(|| error.clone())
     }
 
     /// Ends a request, and caches its result if it has one.

@@ -13,11 +13,28 @@ pub struct RemoteSegment {
     pub last_index: u64,
 }
 
+/// The part of an object's name that is known before its upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadId {
+    pub first: u64,
+    pub term: u64,
+}
+
+impl UploadId {
+    fn of(file: StoredFile) -> Self {
+        Self { first: file.first, term: file.object.map_or(0, |object| object.term) }
+    }
+}
+
 /// A change of a [`RemoteLog`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RemoteLogChange {
+    /// Announces an upload, so that its object can be deleted if it is never added.
+    Begin(UploadId),
     Add(RemoteSegment),
+    /// Records that the unused objects of these uploads are deleted.
+    Forget(Vec<UploadId>),
     /// Ends the use of the segments with these first offsets, and of the blocks up to this day.
     Delete {
         segments: Vec<u64>,
@@ -30,6 +47,8 @@ pub enum RemoteLogChange {
 pub struct RemoteLog {
     /// The segments that are not deleted, in the order of their offsets.
     pub segments: Vec<RemoteSegment>,
+    /// The uploads that were never added, and those of deleted segments. No other object with records is ever deleted.
+    pub unused: Vec<UploadId>,
     /// The log start offset is at least this, because an object that ends here is deleted.
     pub start: u64,
     /// The entry after the last one that has been uploaded.
@@ -47,15 +66,33 @@ impl RemoteLog {
         }
         self.applied_index = index.0;
         match change {
+            RemoteLogChange::Begin(upload) => {
+                // A second entry stands for the objects of all earlier attempts.
+                if self.unused.iter().filter(|unused| **unused == upload).count() < 2 {
+                    self.unused.push(upload);
+                }
+            }
+            RemoteLogChange::Forget(uploads) => {
+                self.unused.retain(|upload| !uploads.contains(upload))
+            }
             // An upload is repeated if its commit times out. The second object is then left to be deleted.
             RemoteLogChange::Add(segment) if segment.first_index < self.next_index => {}
             RemoteLogChange::Add(segment) => {
                 self.next_index = segment.last_index + 1;
                 self.segments.push(segment);
+                if let Some(index) =
+                    self.unused.iter().rposition(|upload| *upload == UploadId::of(segment.file))
+                {
+                    self.unused.remove(index);
+                }
             }
             RemoteLogChange::Delete { segments, last_day } => {
-                let deleted = self.segments.extract_if(.., |it| segments.contains(&it.file.first));
-                self.start = deleted.map(|it| it.file.end).fold(self.start, u64::max);
+                for deleted in
+                    self.segments.extract_if(.., |segment| segments.contains(&segment.file.first))
+                {
+                    self.start = self.start.max(deleted.file.end);
+                    self.unused.push(UploadId::of(deleted.file));
+                }
                 self.last_deleted_day = self.last_deleted_day.max(last_day);
             }
         }

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | a producer | its [`SEQUENCE_WINDOW`] highest sequences |
 //! | all producers | `RUNS_MAX` runs: the producer with most of them evicts half of its own first |
-//! | a partition | `PRODUCERS_MAX` producers: the one whose newest record is oldest in the log is evicted first |
+//! | a partition | `PRODUCERS_MAX` producers: of the accounts with most, the one whose newest record is oldest in the log is evicted first |
 //!
 //! The lowest sequences are evicted first. A record whose sequence is not above the highest evicted one may be a
 //! duplicate, so it is refused. A new sequence above the evicted ones is accepted, even if the producer has already
@@ -69,10 +69,16 @@ pub struct ProducerSequences {
 #[derive(Debug, Default)]
 pub struct SequenceTable {
     producers: HashMap<Arc<str>, ProducerState>,
-    // The producers, ordered by the offset of their newest record. When one has to be removed, it is the one with the
-    // lowest offset.
+    // The producers, ordered by the offset of their newest record.
     by_newest: BTreeMap<Offset, Arc<str>>,
+    /// The number of producers for each [`account_prefix`].
+    by_account: HashMap<Box<str>, usize>,
     runs: usize,
+}
+
+/// Returns the account's name with which the id of a Kafka or MQTT client begins. It is empty for most other ids.
+fn account_prefix(id: &str) -> &str {
+    &id[..id.find(':').map_or(0, |end| end + 1)]
 }
 
 #[derive(Debug, Default)]
@@ -148,6 +154,7 @@ impl ProducerSequences {
             let (id, newest) = (Arc::<str>::from(id), Offset(newest));
             let stored = runs.iter().map(|run| run.len).sum();
             table.runs += runs.len();
+            *table.by_account.entry(account_prefix(&id).into()).or_default() += 1;
             table.by_newest.insert(newest, id.clone());
             table
                 .producers
@@ -201,13 +208,26 @@ impl SequenceTable {
         let mut producer = ProducerState::default();
         producer.store(run);
         self.runs += 1;
+        *self.by_account.entry(account_prefix(&id).into()).or_default() += 1;
         self.producers.insert(id.clone(), producer);
         self.by_newest.insert(run.last_offset(), id);
-        while self.producers.len() > PRODUCERS_MAX {
-            let Some((_, oldest)) = self.by_newest.pop_first() else { break };
-            self.runs -= self.producers.remove(&oldest).map_or(0, |oldest| oldest.runs.len());
+        if self.producers.len() > PRODUCERS_MAX {
+            self.evict_producer();
         }
         self.enforce_run_limit();
+    }
+
+    /// Forgets the oldest producer of the accounts that have most, so that one account cannot displace the others.
+    fn evict_producer(&mut self) {
+        let most = self.by_account.values().copied().max().unwrap_or_default();
+        let has_many =
+            |_: &Offset, id: &mut Arc<str>| self.by_account[account_prefix(id)] > most / 2;
+        let Some((_, id)) = self.by_newest.extract_if(.., has_many).next() else { return };
+
+        self.runs -= self.producers.remove(&id).map_or(0, |producer| producer.runs.len());
+        if let Some((account, count @ 2..)) = self.by_account.remove_entry(account_prefix(&id)) {
+            self.by_account.insert(account, count - 1);
+        }
     }
 
     /// If there are too many runs, drops half of the runs of the producer that has the most. So a producer with many
@@ -427,6 +447,17 @@ mod tests {
         assert_eq!(lookup(&sequences, "second", 1), SequenceStatus::New);
         assert_eq!(sequences.save(END).len(), PRODUCERS_MAX);
         runs(&sequences);
+    }
+
+    #[test]
+    fn an_account_with_many_producers_evicts_only_its_own() {
+        let sequences = stored(&[("web1", 1, 0), ("bank:1", 1, 1)]);
+        for n in 0..PRODUCERS_MAX as u64 {
+            sequences.store([(format!("shop:{n}").as_str(), 1, Offset(2 + n))].into_iter());
+        }
+        assert_eq!(lookup(&sequences, "web1", 1), SequenceStatus::Stored(Offset(0)));
+        assert_eq!(lookup(&sequences, "bank:1", 1), SequenceStatus::Stored(Offset(1)));
+        assert_eq!(lookup(&sequences, "shop:1", 1), SequenceStatus::New);
     }
 
     #[test]

@@ -1,23 +1,23 @@
 //! The series store of a replica, and how far it lags behind the log. `crate::series` fills and maintains it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use aklight_common::Offset;
 use aklight_tsdb::{BlockCache, BlockMeta, Manifest, Tsdb};
 use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::base::BaseDir;
 use crate::replication::SnapshotFile;
+use crate::stats::IrregularSamples;
 
 /// The beginnings of the topics from which samples are derived.
 pub const SAMPLE_PREFIXES: [&str; 4] =
     ["metrics/", "info/docker/", "alerts/", aklight_common::series::OWN_PREFIX];
 
 /// Writers of metrics wait while this many bytes of records are not in the series store. Appending them takes about a
-/// tenth of a second. The limit also bounds by how much a burst can exceed the limit of series.
+/// tenth of a second.
 const LAG_BYTES_MAX: u64 = 8 << 20;
 
 /// The memory for the index pages of all blocks, in bytes.
@@ -34,12 +34,18 @@ pub struct SharedSeriesState {
     cache: Arc<BlockCache>,
     /// Notified when a store should not wait for its next regular update.
     pub wake: Notify,
+    /// Notified when the heads are too large to wait for the next round of maintenance.
+    pub flush_needed: Notify,
     /// Notified when a store has appended records.
     pub progress: Notify,
-    /// The samples in records that were not valid.
-    pub skipped_samples: Counter,
-    /// The number of active series in all stores, as last counted.
-    pub active_series: AtomicUsize,
+    pub irregular_samples: IrregularSamples,
+    /// The memory of the active series in all stores as last counted, in bytes.
+    pub active_bytes: AtomicUsize,
+    /// The disk space that the blocks for all committed records may still need, in bytes. The logs leave it free, because
+    /// they can be purged only after a flush.
+    pub unflushed_bytes: Arc<AtomicU64>,
+    /// Whether the heads have used up their memory, so that writers of samples must wait for a flush.
+    pub is_head_full: AtomicBool,
     /// Limits how many queries of other brokers run at a time.
     pub remote_queries: Arc<Semaphore>,
     /// The last day that this broker's retention has deleted since it started, counted from the Unix epoch.
@@ -47,14 +53,17 @@ pub struct SharedSeriesState {
 }
 
 impl SharedSeriesState {
-    pub fn new(skipped_samples: Counter) -> Arc<Self> {
+    pub fn new(irregular_samples: IrregularSamples) -> Arc<Self> {
         let cache = Arc::new(BlockCache::new(CACHE_BYTES));
         Arc::new(Self {
             cache,
             wake: Notify::new(),
+            flush_needed: Notify::new(),
             progress: Notify::new(),
-            skipped_samples,
-            active_series: 0.into(),
+            irregular_samples,
+            unflushed_bytes: Arc::default(),
+            is_head_full: false.into(),
+            active_bytes: 0.into(),
             remote_queries: Arc::new(Semaphore::new(REMOTE_QUERIES_MAX)),
             last_deleted_day: Mutex::default(),
         })
@@ -113,6 +122,7 @@ impl PartitionSeries {
     /// advances.
     pub(super) fn observe(&self, end: Offset, bytes: usize) {
         self.samples_end.store(end.0, Ordering::Release);
+        self.shared.unflushed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if self.lag_bytes.fetch_add(bytes as u64, Ordering::Relaxed) >= LAG_BYTES_MAX / 8 {
             self.shared.wake.notify_one();
         }
@@ -131,6 +141,7 @@ impl PartitionSeries {
 
     pub fn is_lagging(&self) -> bool {
         self.lag_bytes.load(Ordering::Relaxed) > LAG_BYTES_MAX
+            || self.shared.is_head_full.load(Ordering::Relaxed)
     }
 
     /// Waits until the store no longer lags far behind the log.

@@ -97,6 +97,12 @@ impl Partitions {
         *self.stored_retention.borrow()
     }
 
+    /// Waits until this broker has every change of streams and stored settings that was committed before the call. Returns
+    /// false if a majority has not confirmed that. No data may then be deleted because of a setting.
+    pub async fn confirm_settings(&self) -> bool {
+        self.metadata_group.barrier(self.read_timeout()).await.is_ok()
+    }
+
     /// Returns the defaults of streams that are in force.
     pub fn stream_defaults(&self) -> StreamDefaults {
         let (mut defaults, stored) = (self.configured_defaults, self.stored_retention());

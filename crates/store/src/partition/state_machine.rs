@@ -17,6 +17,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::MOVE_PRODUCER_PREFIX;
 use super::admission::AdmissionControl;
 use super::queues::PartitionQueues;
 use super::remote_log::{RemoteLog, RemoteLogChange};
@@ -85,6 +86,8 @@ pub struct AppliedState {
     pub retained: RetainedRecords,
     pub transactions: PartitionTransactions,
     pub(super) admission: AdmissionControl,
+    /// Rises whenever messages from other queues may have been applied.
+    pub(super) received_moves: AtomicU64,
     latest_us: AtomicU64,
 }
 
@@ -201,6 +204,11 @@ pub fn marker_version(command: &[u8]) -> Option<u64> {
     }
 }
 
+/// Returns the state of a partition that has nothing but a base.
+pub(super) fn state_with_base(base: BaseManifest) -> io::Result<Vec<u8>> {
+    encode_state(&PartitionCheckpoint { base: Some(base), ..PartitionCheckpoint::default() }, &[])
+}
+
 fn encode_state(checkpoint: &PartitionCheckpoint, queue_state: &[u8]) -> io::Result<Vec<u8>> {
     let mut bytes = serde_json::to_vec(checkpoint)?;
     if !queue_state.is_empty() {
@@ -224,6 +232,7 @@ impl PartitionStateMachine {
             retained,
             transactions,
             admission,
+            received_moves: 0.into(),
             latest_us,
         });
         Self {
@@ -333,6 +342,11 @@ impl PartitionStateMachine {
             (record.topic, offset, record.time_us)
         });
         self.topics.count(records);
+        if kinds.has_queues
+            && sequenced.iter().any(|(producer, ..)| producer.starts_with(MOVE_PRODUCER_PREFIX))
+        {
+            self.applied_state.received_moves.fetch_add(1, Ordering::AcqRel);
+        }
         if !sequenced.is_empty() {
             self.applied_state.sequences.store(sequenced.into_iter());
         }
@@ -451,6 +465,10 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         self.publish_ends(self.high_watermark().max(upto));
     }
 
+    fn skip_lost_entry(&self) {
+        self.applied_state.transactions.skip_lost_entry();
+    }
+
     fn checkpoint(&self) -> io::Result<Vec<u8>> {
         let (topics, base) = {
             let base = self.base.read();
@@ -469,6 +487,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
             .admission
             .fence_version
             .store(saved.fence_version.unwrap_or_default(), Ordering::Release);
+        self.applied_state.received_moves.fetch_add(1, Ordering::AcqRel);
         let queues = &self.applied_state.queues;
         *queues.table() = QueueTable::restore(queue_state, queues.now())?;
         self.topics.restore(saved.topics, &base);

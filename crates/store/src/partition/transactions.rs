@@ -70,6 +70,8 @@ struct OpenBranch {
     offsets: Vec<Range<u64>>,
     /// The size of all records from that entry on, whoever has written them.
     unstable_bytes: u64,
+    /// Whether an entry was lost since the first record. It may have been the marker of its commit.
+    is_in_doubt: bool,
 }
 
 /// The transactions of a partition, in the form in which a checkpoint saves them.
@@ -80,6 +82,8 @@ pub struct TransactionsCheckpoint {
     pub base_version: u64,
     open: BTreeMap<u64, OpenBranch>,
     aborted: Arc<OffsetRanges>,
+    /// The part of `aborted` that may have been committed instead.
+    in_doubt: Arc<OffsetRanges>,
 }
 
 /// The transactions of one partition.
@@ -102,6 +106,7 @@ impl PartitionTransactions {
                 base_offset: base_offset.0,
                 offsets: Vec::new(),
                 unstable_bytes: 0,
+                is_in_doubt: false,
             };
             let offsets = &mut open.entry(branch).or_insert(new).offsets;
             match offsets.last_mut() {
@@ -123,12 +128,25 @@ impl PartitionTransactions {
     /// Applies a committed marker.
     pub(super) fn apply(&self, marker: &TransactionMarker) {
         self.fence(marker);
-        let TransactionsCheckpoint { open, aborted, .. } = &mut *self.0.lock();
+        let TransactionsCheckpoint { open, aborted, in_doubt, .. } = &mut *self.0.lock();
         for (branch, ended) in open.extract_if(.., |branch, _| marker.has_ended(*branch)) {
             if !marker.committed.contains(&branch) {
+                if ended.is_in_doubt {
+                    Arc::make_mut(in_doubt).extend(ended.offsets.clone());
+                }
                 Arc::make_mut(aborted).extend(ended.offsets);
             }
         }
+    }
+
+    /// Records that an entry is corrupt, and that no replica has it.
+    pub(super) fn skip_lost_entry(&self) {
+        self.0.lock().open.values_mut().for_each(|branch| branch.is_in_doubt = true);
+    }
+
+    /// Returns the offsets in [`Self::aborted`] whose marker may have been lost. They must be reported as lost records.
+    pub fn in_doubt(&self) -> Arc<OffsetRanges> {
+        self.0.lock().in_doubt.clone()
     }
 
     /// Returns the marker with the highest version, or `None` if the partition has had none.
@@ -179,7 +197,9 @@ impl PartitionTransactions {
 
     /// Removes the aborted offsets before the start of the Raft log.
     pub fn end_purge(&self, log_start: Offset) {
-        Arc::make_mut(&mut self.0.lock().aborted).remove_before(log_start);
+        let state = &mut *self.0.lock();
+        Arc::make_mut(&mut state.aborted).remove_before(log_start);
+        Arc::make_mut(&mut state.in_doubt).remove_before(log_start);
     }
 
     /// Returns the state for a checkpoint, or `None` if the partition has had no transaction.

@@ -29,8 +29,10 @@ pub enum BackupQuery {
     File { name: String, position: u64 },
     /// The next entries, as a list of [`BackupEntry`].
     Entries { first: u64, last: u64 },
-    /// No part. It pins a partition that has had transactions, before its copy begins.
+    /// No part. It pins a partition that has had transactions before its copy begins, and renews the pin of any other.
     Pin,
+    /// No part. It pauses the moves of messages to other queues.
+    PauseMoves,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -125,7 +127,11 @@ impl PartitionQuery for BackupQuery {
         let failed = |error: &dyn std::fmt::Display| {
             StoreError::Unavailable(format!("partition {}: {error}", replica.id))
         };
-        if matches!(self, Self::Pin) && !replica.transactions().is_used() {
+        if matches!(self, Self::PauseMoves) {
+            replica.pause_moves();
+            return Ok(ByteString::default());
+        }
+        if matches!(self, Self::Pin) && !replica.transactions().is_used() && !replica.is_pinned() {
             return Ok(ByteString::default());
         }
         if matches!(self, Self::Manifest) && replica.names_deleted_objects() {
@@ -136,7 +142,11 @@ impl PartitionQuery for BackupQuery {
         let _files = match self {
             // Another replica may have made the manifest, and entries that are not applied may yet be replaced.
             Self::Entries { last, .. } if replica.group().applied() < Some(RaftIndex(*last)) => {
-                return Err(failed(&"this replica lags"));
+                replica.group().barrier(READ_TIMEOUT).await.map_err(|error| failed(&error))?;
+                if replica.group().applied() < Some(RaftIndex(*last)) {
+                    return Err(failed(&"this replica lags"));
+                }
+                None
             }
             Self::Manifest => {
                 replica.group().barrier(READ_TIMEOUT).await.map_err(|error| failed(&error))?;
@@ -161,7 +171,7 @@ impl BackupQuery {
                 };
                 postcard::to_allocvec(&manifest).map_err(io::Error::other)
             }
-            Self::Pin => Ok(Vec::new()),
+            Self::Pin | Self::PauseMoves => Ok(Vec::new()),
             Self::File { name, position } => read_file(partition, name, *position),
             Self::Entries { first, last } => {
                 let batches = partition.log.read_indexes(

@@ -99,6 +99,28 @@ impl RecordPage {
     }
 }
 
+/// Returns where the data of one replica begins. Replicas differ if their flags or their disks do.
+#[derive(Serialize, Deserialize)]
+pub struct ReplicaStartQuery;
+
+/// The result of a [`ReplicaStartQuery`]. The replica that keeps most is the least.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReplicaStart {
+    /// The first day with samples, counted from the Unix epoch; `i64::MAX` if there is none.
+    pub day: i64,
+    pub offset: u64,
+}
+
+impl PartitionQuery for ReplicaStartQuery {
+    const NAME: &'static str = "replica_start";
+    type Output = ReplicaStart;
+
+    async fn run(&self, replica: &Arc<Partition>) -> Result<ReplicaStart, StoreError> {
+        let day = run_blocking(|| replica.series().tsdb.days()).pop_first();
+        Ok(ReplicaStart { day: day.unwrap_or(i64::MAX), offset: replica.start().0 })
+    }
+}
+
 /// Brings the state of a proxy up to date.
 #[derive(Serialize, Deserialize)]
 pub struct BarrierQuery;

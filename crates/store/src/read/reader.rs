@@ -133,6 +133,17 @@ fn read_committed(
     };
     // The first record of the read is not aborted, so the result is not empty without need.
     let (from, mut committed) = (aborted.next_absent(offsets.start), Vec::new());
+    let in_doubt = partition.transactions().in_doubt();
+    let next_in_doubt = in_doubt.next(offsets.start).filter(|offset| *offset < offsets.end);
+    if let Some(offset) = next_in_doubt.filter(|offset| *offset < from) {
+        let resume = in_doubt.next_absent(offset);
+        let text = format!(
+            "partition {}: the outcome of a transaction was corrupt on disk, so its records from offset {offset} on are lost: the next offset that can be read is {resume}",
+            partition.id
+        );
+        return Err(StoreError::Gap(LogGap { resume, text }));
+    }
+
     for batch in read_base_or_log(partition, from..offsets.end, bytes_max, start)? {
         match aborted.count(batch.header.base_offset.0..batch.header.end_offset().0) {
             0 => committed.push(batch),
@@ -140,6 +151,8 @@ fn read_committed(
             _ => push_committed_runs(&batch, from, &aborted, &mut committed)?,
         }
     }
+    // The next read reports the loss.
+    committed.retain(|batch| next_in_doubt.is_none_or(|offset| batch.header.base_offset < offset));
     Ok(committed)
 }
 

@@ -78,7 +78,11 @@ pub fn prefetch(proxy: &Arc<PartitionProxy>, from: Offset) {
             Err(StoreError::Gap(gap)) => {
                 Some(CachedRange { offsets: from..gap.resume.max(from.next()), batches: Err(gap) })
             }
-            Err(_) => None,
+            Err(_) if is_poll => None,
+            Err(error) => {
+                cache.set_error(proxy.id, from, error.to_string());
+                None
+            }
         };
         if range.as_ref().is_none_or(|range| range.offsets.is_empty()) {
             sleep(FAILURE_BACKOFF).await;

@@ -67,6 +67,8 @@ pub struct SubscriptionSet {
     cursor: PartitionOffsets,
     // The index in `cursor` of the partition that is pushed next.
     next_index: usize,
+    /// The partitions whose last read has failed, each with the reason.
+    read_errors: std::collections::BTreeMap<PartitionId, String>,
     // The version of the table of streams that `cursor` reflects, and the id of the first partition that it lacked.
     streams_version: u64,
     next_partition: PartitionId,
@@ -295,6 +297,12 @@ impl SubscriptionSet {
         })
     }
 
+    /// Returns why the records of a partition are not delivered, if its last read has failed.
+    #[must_use]
+    pub fn read_error(&self) -> Option<&str> {
+        self.read_errors.values().next().map(String::as_str)
+    }
+
     /// Like [`Self::push_batches`]. `next_range` returns the next offsets that must be read in a partition. They must
     /// begin at this connection's position.
     pub(super) fn push_ranges(
@@ -305,6 +313,7 @@ impl SubscriptionSet {
     ) -> Result<PushResult, StoreError> {
         let (open, streams) = (partitions.proxies(), partitions.streams());
         self.follow_streams(&streams);
+        self.read_errors.retain(|id, _| !streams.is_deleted(*id));
         // If this push continues an earlier one, the partitions that it leaves out may have new records.
         let mut pushed = PushResult { has_more: self.next_index > 0, ..PushResult::default() };
         let nodes_visited = Cell::new(0);
@@ -323,8 +332,17 @@ impl SubscriptionSet {
                 pushed.reads += 1;
                 let pending = self.pending_records(id, range.start, range.end, &nodes_visited);
                 let gaps = pushed.gaps.len();
-                let Some(reached) = pending.deliver_batches(partition, deliver, &mut pushed)?
-                else {
+                let delivered = pending.deliver_batches(partition, deliver, &mut pushed);
+                match &delivered {
+                    Ok(Some(_)) => self.read_errors.remove(&id),
+                    Ok(None) => partition
+                        .context
+                        .cache
+                        .error(id, range.start)
+                        .and_then(|error| self.read_errors.insert(id, error)),
+                    Err(error) => self.read_errors.insert(id, error.to_string()),
+                };
+                let Some(reached) = delivered? else {
                     continue;
                 };
                 if pushed.gaps.len() > gaps

@@ -70,6 +70,11 @@ impl LogRestorer {
         })
     }
 
+    /// Makes the log begin at an offset, with this state of the state machine.
+    pub fn begin_at(&self, offset: aklight_common::Offset, state: &[u8]) -> io::Result<()> {
+        self.install(&super::state_machine::first_checkpoint(offset)?, state)
+    }
+
     /// Appends entries. Each membership in them becomes that of the new group.
     pub fn append(&self, mut batches: Vec<Batch>) -> io::Result<()> {
         for batch in batches.iter_mut().filter(|it| it.header.kind == BatchKind::Membership) {

@@ -66,6 +66,9 @@ pub trait ReplicatedStateMachine: Send + Sync + 'static {
     /// Reports that the records between the last applied record and this offset are corrupt and lost.
     fn skip_lost(&self, upto: Offset);
 
+    /// Reports that the next entry is corrupt and lost. It may have been a command.
+    fn skip_lost_entry(&self) {}
+
     /// Returns the encoded state, as of the last applied entry.
     ///
     /// # Errors
@@ -371,7 +374,16 @@ impl StateMachineAdapter {
         let base_offset = self.base_offset(&entry, progress.next_offset)?;
         progress.next_offset = base_offset;
         match entry.payload {
-            EntryPayload::Blank => {}
+            EntryPayload::Blank => {
+                // A single replica reads a corrupt entry as a blank one. Real ones are rare, one for each term.
+                let index = RaftIndex(entry.log_id.index);
+                if matches!(
+                    self.log.read_indexes(index, index.next(), 1),
+                    Err(aklight_log::ReadError::Corrupt { .. })
+                ) {
+                    self.state_machine.skip_lost_entry();
+                }
+            }
             EntryPayload::Membership(membership) => {
                 let stored = StoredMembership::new(Some(entry.log_id), membership);
                 progress.memberships.push(stored);
@@ -563,6 +575,17 @@ fn decode_checkpoint(checkpoint: &[u8]) -> io::Result<(CheckpointHeader, &[u8])>
 /// Returns the part of a checkpoint that [`ReplicatedStateMachine::checkpoint`] wrote.
 pub(crate) fn state_of_checkpoint(checkpoint: &[u8]) -> io::Result<&[u8]> {
     Ok(decode_checkpoint(checkpoint)?.1)
+}
+
+/// Returns a checkpoint without members and state, for a first entry that ends at an offset.
+pub(super) fn first_checkpoint(end: Offset) -> io::Result<Vec<u8>> {
+    let header = CheckpointHeader {
+        applied: Some((1, 1)),
+        membership: Vec::new(),
+        earlier: Vec::new(),
+        next_offset: end.0,
+    };
+    encode_checkpoint(&header, &[])
 }
 
 /// Returns a checkpoint at the same entry with other members and another state.

@@ -61,6 +61,13 @@ pub(super) struct CleanupPlan {
     pub(super) remote: Option<(RemoteSegment, Bytes)>,
 }
 
+impl CleanupPlan {
+    /// Whether the plan removes committed records, instead of only moving them.
+    pub(super) fn removes_records(&self) -> bool {
+        self.start > Offset(0) || self.compaction_end.is_some() || self.tombstones_before.is_some()
+    }
+}
+
 /// Decides which records survive, and writes them to files. Its methods block on the disk.
 struct Cleaner {
     partition: Arc<Partition>,
@@ -285,9 +292,12 @@ impl Cleaner {
     /// Writes the surviving records of a batch.
     fn copy(&self, batch: &Batch, writer: &mut BaseFileWriter) -> io::Result<()> {
         let mut buffer = Vec::new();
+        let in_doubt = self.partition.transactions().in_doubt();
         for record in reader::records(batch, Offset(0)) {
             let (offset, record) = record.map_err(io::Error::other)?;
-            if self.survives(offset, &record, &mut buffer) {
+            if in_doubt.contains(offset) {
+                self.copy_loss(offset..offset.next(), writer)?;
+            } else if self.survives(offset, &record, &mut buffer) {
                 writer.push(offset, &record)?;
             }
         }

@@ -38,6 +38,9 @@ const UNLIMITED_PERCENT: u64 = 50;
 /// The records after open transactions may always use this percentage of the space for records.
 const UNSTABLE_PERCENT: u64 = 10;
 
+/// The samples that are not in blocks yet count as at most this percentage of the disk.
+const UNFLUSHED_PERCENT: u64 = 5;
+
 /// The quota for retained records, as a percentage of the space for records.
 const RETAINED_PERCENT: u64 = 10;
 
@@ -67,13 +70,25 @@ struct DiskShare {
     unlimited_bytes: u64,
 }
 
-/// Returns the disk space that records and blocks take, in bytes.
+/// Returns the disk space that records and blocks take, or will take after a flush, in bytes.
 pub(super) fn used_bytes(partitions: &Partitions) -> u64 {
-    partitions
+    let stored_bytes = |partition: &Arc<Partition>| {
+        partition.bytes() + partition.series().tsdb.stats().local_block_bytes
+    };
+    partitions.all().iter().map(stored_bytes).sum::<u64>() + unflushed_bytes(partitions)
+}
+
+/// Returns the space that is kept free for the heads of the series stores, in bytes. Their estimate can be far too high, and
+/// must not delete records. Larger heads are flushed at once, and the logs refuse records while that could fail.
+fn unflushed_bytes(partitions: &Partitions) -> u64 {
+    let estimate: u64 = partitions
         .all()
         .iter()
-        .map(|partition| partition.bytes() + partition.series().tsdb.stats().local_block_bytes)
-        .sum()
+        .map(|partition| partition.series().tsdb.stats().unflushed_disk_bytes)
+        .sum();
+    estimate.min(
+        partitions.configured_defaults.disk_bytes.unwrap_or(u64::MAX) / 100 * UNFLUSHED_PERCENT,
+    )
 }
 
 impl RetentionTask {
@@ -98,7 +113,7 @@ impl RetentionTask {
         loop {
             let (free, used) = (self.free_bytes(), used_bytes(&self.partitions));
             if let Some(free) = free {
-                capacity.observe(free + used);
+                capacity.observe((free + used).saturating_sub(unflushed_bytes(&self.partitions)));
             }
             let bytes_max = capacity.record_bytes_max(self.reserve_bytes);
             self.stats.disk_bytes_max.set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
@@ -186,6 +201,10 @@ impl RetentionTask {
     /// Deletes the oldest records of the share that is furthest above an equal division of `bytes_max`. Returns whether
     /// that has freed space.
     async fn delete_oldest(&self, bytes_max: u64, used: u64) -> bool {
+        // A stream may have been given an unlimited retention.
+        if !self.partitions.confirm_settings().await {
+            return false;
+        }
         let mut shares = self.shares();
         shares.retain(|share| {
             share.deletable.iter().any(|partition| partition.start() < partition.end())

@@ -8,6 +8,11 @@
 //! - The later segments of its log span the retention period, according to the timestamps of their records.
 //! - By the clock, it has been older than the retention period for a whole grace period, which is measured with the
 //!   monotonic clock. This empties a partition that gets no more records.
+//!
+//! The minimum compaction lag and the retention of tombstones have the same grace period.
+//!
+//! A stale setting must not delete records either. So a plan is carried out only after a majority has confirmed that this
+//! broker has the current settings. docs/internals/deletion.md lists all deletions.
 
 mod cleaner;
 mod disk;
@@ -41,7 +46,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 const REQUIRED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The grace period is the retention period divided by `GRACE_DIVISOR`, and at most `GRACE_MAX`.
-const GRACE_DIVISOR: u64 = 10;
+const GRACE_DIVISOR: u32 = 10;
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
 /// Applies retention to every partition.
@@ -55,11 +60,53 @@ pub struct RetentionTask {
     pub stats: Stats,
 }
 
+/// Confirms with the monotonic clock that records are as old as the wall clock says.
+#[derive(Default)]
+struct GracePeriod {
+    /// The records before this offset have been old enough by the wall clock since this time.
+    pending: Option<(Offset, Instant)>,
+    confirmed: Offset,
+}
+
+impl GracePeriod {
+    /// Takes the offset before which the wall clock says that records are older than `age`. Returns the offset before which
+    /// that has held throughout the grace period.
+    fn confirm(&mut self, end: Offset, age: Duration, now: Instant) -> Offset {
+        let grace = (age / GRACE_DIVISOR).min(GRACE_MAX);
+        self.confirmed = self.confirmed.min(end);
+        self.pending = self.pending.map(|(pending, since)| (pending.min(end), since));
+        if let Some((pending, _)) = self
+            .pending
+            .take_if(|(pending, since)| *pending <= self.confirmed || now >= *since + grace)
+        {
+            self.confirmed = self.confirmed.max(pending);
+        }
+        if end > self.confirmed {
+            self.pending.get_or_insert((end, now));
+        }
+        self.confirmed
+    }
+
+    /// Like [`Self::confirm`], for records that the previous round has seen. That is proof enough for a short age.
+    fn confirm_seen(&mut self, end: Offset, age_ms: u64, now: Instant) -> Offset {
+        let age = Duration::from_millis(age_ms);
+        if age <= ROUND_INTERVAL { end } else { self.confirm(end, age, now) }
+    }
+}
+
+/// The plan for a partition, and the settings from which it was made.
+struct PlannedCleanup {
+    partition: PartitionId,
+    policy: RetentionPolicy,
+    plan: CleanupPlan,
+}
+
 /// What the rounds remember about a partition.
 #[derive(Default)]
 struct PartitionSchedule {
-    /// The records before this offset have been older than the retention period since this time.
-    overdue: Option<(Offset, Instant)>,
+    retention_grace: GracePeriod,
+    compaction_grace: GracePeriod,
+    tombstone_grace: GracePeriod,
     /// The last stable offset in the previous round. Compaction stops there, because a follower that lacks a purged entry
     /// needs the whole base.
     previous_end: Offset,
@@ -86,7 +133,16 @@ impl RetentionTask {
             });
             let plans;
             (plans, schedules) = planned.await.unwrap_or_default();
-            for (id, plan) in plans {
+            // After one failure, the other partitions do not wait for a majority too.
+            let mut is_confirmed = true;
+            for PlannedCleanup { partition: id, policy, mut plan } in plans {
+                if plan.removes_records() && !(is_confirmed && self.is_current(id, &policy).await) {
+                    is_confirmed = false;
+                    plan = CleanupPlan {
+                        removes_unused: plan.removes_unused,
+                        ..CleanupPlan::default()
+                    };
+                }
                 if let Some(partition) =
                     self.partitions.replica(id).filter(|it| !stop.is_cancelled() && !it.is_pinned())
                 {
@@ -97,6 +153,16 @@ impl RetentionTask {
                 return;
             }
         }
+    }
+
+    /// Whether a majority confirms that a partition has this policy.
+    async fn is_current(&self, id: PartitionId, policy: &RetentionPolicy) -> bool {
+        let partitions = &self.partitions;
+        partitions.confirm_settings().await
+            && partitions
+                .streams()
+                .for_partition(id)
+                .is_some_and(|stream| stream.policy(&partitions.stream_defaults()) == *policy)
     }
 
     async fn clean(&self, partition: &Arc<Partition>, plan: CleanupPlan) {
@@ -124,7 +190,7 @@ fn plan_round(
     partitions: &Partitions,
     schedules: &mut BTreeMap<PartitionId, PartitionSchedule>,
     now: Instant,
-) -> Vec<(PartitionId, CleanupPlan)> {
+) -> Vec<PlannedCleanup> {
     let (streams, mut plans) = (partitions.streams(), Vec::new());
     schedules.retain(|id, _| partitions.replica(*id).is_some());
     for partition in partitions.all().iter() {
@@ -145,7 +211,7 @@ fn plan_round(
             keeps_tombstones,
             now,
         );
-        plans.extend(plan.map(|plan| (partition.id, plan)));
+        plans.extend(plan.map(|plan| PlannedCleanup { partition: partition.id, policy, plan }));
     }
     plans
 }
@@ -177,6 +243,10 @@ impl PartitionSchedule {
         now: Instant,
     ) -> Option<CleanupPlan> {
         let (base, bounds) = (partition.base(), partition.log.bounds());
+        // Without its index, neither the age nor the size of an object is known.
+        if base.files.iter().any(|file| file.lacks_index()) {
+            return None;
+        }
         let mut plan = CleanupPlan::default();
         if policy.cleanup.deletes() {
             plan = plan_for_limits(partition, &policy.retention);
@@ -196,13 +266,14 @@ impl PartitionSchedule {
         if policy.cleanup.compacts() && !partition.group().is_sending_files() {
             plan.compaction_end = self.compaction_end(partition, policy, now);
             let now_ms = partition.now_us() / 1000;
-            plan.tombstones_before = base.bounds.tombstone_horizon.and_then(|(end, since_ms)| {
-                let has_expired = now_ms.saturating_sub(since_ms) >= policy.tombstone_retention_ms;
-                (has_expired
-                    && base.files.iter().any(|file| file.has_tombstone_before(end))
-                    && !keeps_tombstones())
-                .then_some(Offset(end))
-            });
+            let (end, since_ms) = base.bounds.tombstone_horizon.unwrap_or_default();
+            let has_expired = now_ms.saturating_sub(since_ms) >= policy.tombstone_retention_ms;
+            let end = Offset(if has_expired { end } else { 0 });
+            let end = self.tombstone_grace.confirm_seen(end, policy.tombstone_retention_ms, now);
+            if base.files.iter().any(|file| file.has_tombstone_before(end.0)) && !keeps_tombstones()
+            {
+                plan.tombstones_before = Some(end);
+            }
         }
         self.previous_end = partition.end();
         // With an object store, the upload removes the aborted records.
@@ -234,7 +305,7 @@ impl PartitionSchedule {
     ) -> Offset {
         let Some(age_us) = policy.retention.age_us.filter(|_| partition.start() < partition.end())
         else {
-            self.overdue = None;
+            self.retention_grace = GracePeriod::default();
             return Offset(0);
         };
         // Only a record's own timestamp counts. For `offset_for_time`, one record with a timestamp far in the past
@@ -245,15 +316,12 @@ impl PartitionSchedule {
             .or_else(|| offset_at_time(partition, partition.start(), oldest_us).ok())
             .unwrap_or_default()
             .min(partition.end());
-        let current = (overdue_end > partition.start()).then_some((overdue_end, now));
-        let grace = Duration::from_micros(age_us / GRACE_DIVISOR).min(GRACE_MAX);
-        match self.overdue.filter(|_| current.is_some()) {
-            Some((_, since)) if now < since + grace => Offset(0),
-            previous => {
-                self.overdue = current;
-                previous.map_or(Offset(0), |(end, _)| end.min(overdue_end))
-            }
-        }
+        let if_stored = |end: Offset| if end > partition.start() { end } else { Offset(0) };
+        if_stored(self.retention_grace.confirm(
+            if_stored(overdue_end),
+            Duration::from_micros(age_us),
+            now,
+        ))
     }
 
     /// Returns the offset up to which records are to be compacted now, if any are.
@@ -273,6 +341,7 @@ impl PartitionSchedule {
                 .unwrap_or_default()
         };
         let end = self.previous_end.min(older_than(policy.compaction_lag_ms_min));
+        let end = self.compaction_grace.confirm_seen(end, policy.compaction_lag_ms_min, now);
         // Compaction reads the whole base, so it waits until there is as much new data. Records that are too young
         // count as new data too, so it also waits until some of them are old enough.
         let dirty_in_base: u64 = base.block_sizes(dirty_start).map(|(_, bytes)| bytes).sum();

@@ -1,7 +1,7 @@
 //! Tiered storage: moves old records and series blocks to the object store, and deletes the objects that are not needed.
 //!
 //! ```text
-//! records   the leader uploads ─▶ reads back ─▶ commits the object's name ─▶ each replica purges its log
+//! records   the leader commits its intent ─▶ uploads ─▶ reads back ─▶ commits the object's name ─▶ each replica purges its log
 //! blocks    each replica uploads, unless the object exists ─▶ reads back ─▶ checkpoint ─▶ removes its file
 //! ```
 //!
@@ -9,6 +9,9 @@
 //!
 //! Only a leader deletes objects, and only directly after it has committed an entry. Each segment is committed in the term
 //! that is in its name. So one that is not committed by then, and is not from a later term, never will be.
+//!
+//! Invariant: an object is deleted only if the log names it as unused, and no replica keeps its data. That an object is
+//! unknown is no reason, because the log may be a restored copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -17,18 +20,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId, RaftIndex, Term, boxed};
-use aklight_log::{DiskFile, ReadError, Retention};
+use aklight_log::{DiskFile, ReadError, Retention, TopicCounts};
 use aklight_tsdb::{BlockMeta, DAY_MS};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::cleaner::{self, CleanupPlan, end_of, last_stable_entry};
 use super::required::required_records;
-use crate::base::{BaseFile, BaseFileWriter, ObjectMeta, RemoteDir, RemoteStorage};
+use crate::base::{BaseFile, BaseFileWriter, ObjectMeta, PartitionBase, RemoteDir, RemoteStorage};
 use crate::events::EventLog;
 use crate::metadata::MetadataStore;
-use crate::partition::remote_log::{RemoteLogChange, RemoteSegment};
+use crate::partition::remote_log::{RemoteLogChange, RemoteSegment, UploadId};
 use crate::partition::{Partition, Partitions};
+use crate::read::queries::{ReplicaStart, ReplicaStartQuery};
 use crate::read::reader;
 use crate::replication::{Role, spawn_blocking_io};
 use crate::stats::Stats;
@@ -39,6 +43,9 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks of an idle object store, and between two attempts after a failure.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A former leader may still be uploading. So unused objects are searched once more after this time, and then forgotten.
+const FORGET_DELAY: Duration = Duration::from_secs(600);
 
 /// An object is built in memory, and ends when it has this size in bytes.
 const OBJECT_BYTES: u64 = 32 << 20;
@@ -55,6 +62,8 @@ pub struct TieringTask {
     pub storage: Arc<RemoteStorage>,
     /// The id of the cluster.
     pub cluster: String,
+    /// Whether the data directory is a restored copy, whose original may still use the objects.
+    pub is_restored: bool,
     /// How long series blocks stay on the local disk after the end of their day.
     pub local_series_retention: Duration,
     pub events: Arc<EventLog>,
@@ -64,10 +73,11 @@ pub struct TieringTask {
 /// What the rounds remember about a partition.
 #[derive(Default)]
 struct TieringState {
-    /// The term in which this broker has last left no unused object behind.
-    clean_in: Option<Term>,
-    /// Whether this broker has begun an upload of records.
-    has_uploaded: bool,
+    /// The unused uploads and the last deleted day whose objects this broker has deleted.
+    deleted_uploads: Vec<UploadId>,
+    deleted_day: Option<i64>,
+    /// The uploads that are forgotten next, and when.
+    forgetting: Option<(Vec<UploadId>, Instant)>,
     /// When the segments before the log start offset are checked next. Those with required records stay for long.
     next_expiry: Option<Instant>,
 }
@@ -76,6 +86,10 @@ impl TieringTask {
     /// Runs until `stop` is cancelled.
     #[boxed]
     pub async fn run(self, stop: CancellationToken) {
+        if self.is_restored {
+            let text = "this directory was restored from a backup, so the broker deletes nothing in the object store. If the original is gone for good, stop the broker, and set \"is_restored\" to false in broker.json";
+            self.events.warn("tiering", text.to_owned());
+        }
         let (mut states, mut next_probe) =
             (BTreeMap::<PartitionId, TieringState>::new(), Instant::now());
         let (mut pause, mut deleted_partitions) = (Duration::ZERO, 0);
@@ -118,11 +132,12 @@ impl TieringTask {
     /// Deletes the objects of deleted streams. The listing also shows whether an idle object store works.
     async fn delete_directories(&self) -> io::Result<()> {
         let (storage, cluster) = (self.storage.clone(), self.cluster.clone());
-        let (streams, is_leader) = (self.partitions.streams(), self.metadata.group().is_leader());
+        let streams = self.partitions.streams();
+        let may_delete = self.metadata.group().is_leader() && !self.is_restored;
         spawn_blocking_io(move || {
             let names = storage.objects.list(&cluster)?;
             let ids = names.iter().filter_map(|name| RemoteDir::partition_of(name));
-            ids.filter(|id| is_leader && streams.is_deleted(*id)).try_for_each(|id| {
+            ids.filter(|id| may_delete && streams.is_deleted(*id)).try_for_each(|id| {
                 RemoteDir::new(Some(storage.clone()), &cluster, id).delete_where(|_| true)
             })
         })
@@ -152,12 +167,14 @@ impl TieringTask {
             let local_bytes =
                 stream.policy(&defaults).local_bytes.map(|it| if moves_all { 0 } else { it });
             let step = async {
+                self.restore_indexes(partition).await?;
                 let mut has_moved = self.purge_uploaded(partition).await?;
                 if let Role::Leader(term) = partition.group().role() {
                     let state = states.entry(partition.id).or_default();
+                    self.release_expired(partition, term, state).await?;
                     self.delete_unused(partition, term, state).await?;
                     if let Some(bytes) = local_bytes {
-                        has_moved |= upload_records(partition, term, bytes, state).await?;
+                        has_moved |= upload_records(partition, term, bytes).await?;
                     }
                 }
                 io::Result::Ok(has_moved | self.upload_block(partition, is_pressed).await?)
@@ -195,53 +212,145 @@ impl TieringTask {
         Ok(partition.log.bounds().first > first)
     }
 
-    /// Deletes the objects that are past retention, and those whose upload was never committed.
+    /// Downloads the indexes of objects again, if their local files are missing or corrupt.
+    async fn restore_indexes(&self, partition: &Arc<Partition>) -> io::Result<()> {
+        if !partition.base().files.iter().any(|file| file.lacks_index()) {
+            return Ok(());
+        }
+        let Some(_guard) = partition.group().try_lock_files() else { return Ok(()) };
+
+        let mut base = PartitionBase::clone(&partition.base());
+        // The object of a released segment may be deleted already.
+        let remote = partition.remote_log();
+        let is_released = |file: &BaseFile| {
+            file.stored.end <= remote.start
+                && remote.segments.iter().all(|segment| segment.file != file.stored)
+        };
+        base.files.retain(|file| !(file.lacks_index() && is_released(file)));
+
+        let dir = partition.base_dir().clone();
+        let base = spawn_blocking_io(move || {
+            for file in base.files.iter_mut().filter(|file| file.lacks_index()) {
+                let footer = BaseFile::download_footer(&dir, file.stored)?;
+                *file = BaseFile::create_remote(&dir, file.stored, &footer)?;
+            }
+            Ok(base)
+        })
+        .await?;
+        partition.replace_base(base, &TopicCounts::new(), None);
+        self.events.info(
+            "tiering",
+            format!("partition {}: a corrupt index was downloaded again", partition.id),
+        );
+        Ok(())
+    }
+
+    /// Returns where the data begins that any replica keeps, or `None` if one of them does not respond.
+    async fn common_start(&self, id: PartitionId) -> Option<ReplicaStart> {
+        let proxy = self.partitions.get(id)?;
+        let mut starts = Vec::new();
+        for broker in proxy.replica_brokers() {
+            starts.push(proxy.query_broker(broker, &ReplicaStartQuery).await.ok()?);
+        }
+        starts.into_iter().reduce(|one, other| ReplicaStart {
+            day: one.day.min(other.day),
+            offset: one.offset.min(other.offset),
+        })
+    }
+
+    /// Commits that the objects are unused which retention has removed from every replica.
+    async fn release_expired(
+        &self,
+        partition: &Arc<Partition>,
+        term: Term,
+        state: &mut TieringState,
+    ) -> io::Result<()> {
+        let remote = partition.remote_log();
+        let mut last_day = *partition.series().shared.last_deleted_day.lock();
+        if partition.series().tsdb.manifest().next_offset == 0 {
+            last_day = None;
+        }
+        let has_expired = last_day > remote.last_deleted_day
+            || remote
+                .segments
+                .first()
+                .is_some_and(|segment| segment.file.end <= partition.start().0);
+        if !has_expired || state.next_expiry.is_some_and(|at| Instant::now() < at) {
+            return Ok(());
+        }
+        let start = self.common_start(partition.id).await;
+        state.next_expiry = Some(Instant::now() + RETRY_INTERVAL);
+        let Some(start) = start else { return Ok(()) };
+
+        let partitions = self.partitions.clone();
+        let checked = partition.clone();
+        let required = spawn_blocking_io(move || {
+            required_records(&partitions, &checked, Offset(start.offset)).map_err(io::Error::other)
+        })
+        .await?;
+        let expired = remote
+            .segments
+            .iter()
+            .map(|segment| segment.file)
+            .take_while(|file| file.end <= start.offset);
+        let segments: Vec<_> = expired
+            .filter(|file| required.count(file.first..file.end) == 0)
+            .map(|file| file.first)
+            .collect();
+        let last_day = last_day.min(Some(start.day - 1));
+        if !segments.is_empty() || last_day > remote.last_deleted_day {
+            commit(partition, RemoteLogChange::Delete { segments, last_day }, term).await;
+        }
+        Ok(())
+    }
+
+    /// Deletes the objects that the log names as unused.
     async fn delete_unused(
         &self,
         partition: &Arc<Partition>,
         term: Term,
         state: &mut TieringState,
     ) -> io::Result<()> {
-        let (remote, start) = (partition.remote_log(), partition.start());
-        let last_day = *partition.series().shared.last_deleted_day.lock();
-        let last_day = last_day.filter(|_| partition.series().tsdb.manifest().next_offset > 0);
-        let mut segments = Vec::new();
-        if remote.segments.first().is_some_and(|it| it.file.end <= start.0)
-            && state.next_expiry.is_none_or(|at| Instant::now() >= at)
-        {
-            let (partitions, checked) = (self.partitions.clone(), partition.clone());
-            let required = spawn_blocking_io(move || {
-                required_records(&partitions, &checked, start).map_err(io::Error::other)
-            })
-            .await?;
-            let expired =
-                remote.segments.iter().map(|it| it.file).take_while(|it| it.end <= start.0);
-            segments.extend(
-                expired.filter(|it| required.count(it.first..it.end) == 0).map(|it| it.first),
-            );
-            state.next_expiry = Some(Instant::now() + super::ROUND_INTERVAL);
-        }
-        let has_objects =
-            state.has_uploaded || remote.next_index > 0 || remote.last_deleted_day.is_some();
-        if segments.is_empty()
-            && last_day <= remote.last_deleted_day
-            && (state.clean_in == Some(term) || !has_objects)
+        let remote = partition.remote_log();
+        let forgotten = state.forgetting.clone().filter(|(_, at)| Instant::now() >= *at);
+        let has_work = forgotten.is_some()
+            || remote.unused != state.deleted_uploads
+            || remote.last_deleted_day != state.deleted_day;
+        // After this commit, no earlier upload can be added any more.
+        if self.is_restored
+            || !has_work
+            || !commit(partition, RemoteLogChange::Forget(Vec::new()), term).await
         {
             return Ok(());
         }
-        state.clean_in = None;
-        if !commit(partition, RemoteLogChange::Delete { segments, last_day }, term).await {
-            return Ok(());
+
+        let remote = partition.remote_log();
+        let mut unused = remote.unused.clone();
+        unused.retain(|upload| upload.term <= term.0);
+        let last_day = remote.last_deleted_day;
+        let dir = partition.base_dir().remote.clone();
+        state.deleted_uploads = spawn_blocking_io(move || {
+            let used: BTreeSet<_> =
+                remote.segments.iter().filter_map(|segment| segment.file.object_name()).collect();
+            dir.delete_where(|name| match ObjectMeta::parse_name(name) {
+                Some((first, term)) => {
+                    unused.contains(&UploadId { first, term }) && !used.contains(name)
+                }
+                None => BlockMeta::day_of(name).is_some_and(|day| Some(day) <= last_day),
+            })?;
+            Ok(unused)
+        })
+        .await?;
+        state.deleted_day = last_day;
+
+        if let Some((uploads, _)) = forgotten {
+            state.deleted_uploads.retain(|upload| !uploads.contains(upload));
+            state.forgetting = None;
+            commit(partition, RemoteLogChange::Forget(uploads), term).await;
         }
-        let (remote, dir) = (partition.remote_log(), partition.base_dir().remote.clone());
-        let used: BTreeSet<_> =
-            remote.segments.iter().filter_map(|it| it.file.object_name()).collect();
-        let is_unused = move |name: &str| match ObjectMeta::term_of(name) {
-            Some(uploaded_in) => uploaded_in <= term.0 && !used.contains(name),
-            None => BlockMeta::day_of(name).is_some_and(|day| Some(day) <= remote.last_deleted_day),
-        };
-        spawn_blocking_io(move || dir.delete_where(is_unused)).await?;
-        state.clean_in = Some(term);
+        if state.forgetting.is_none() && !state.deleted_uploads.is_empty() {
+            state.forgetting = Some((state.deleted_uploads.clone(), Instant::now() + FORGET_DELAY));
+        }
         Ok(())
     }
 
@@ -324,7 +433,6 @@ async fn upload_records(
     partition: &Arc<Partition>,
     term: Term,
     local_bytes: u64,
-    state: &mut TieringState,
 ) -> io::Result<bool> {
     let limit = Retention { bytes: Some(local_bytes), age_us: None };
     let Some(upto) = partition.log.expired(&limit).min(last_stable_entry(partition)) else {
@@ -347,14 +455,19 @@ async fn upload_records(
     else {
         return Ok(false);
     };
-    let (was_clean_in, dir) = (state.clean_in.take(), partition.base_dir().remote.clone());
-    state.has_uploaded = true;
+    if !commit(
+        partition,
+        RemoteLogChange::Begin(UploadId { first: offsets.start, term: term.0 }),
+        term,
+    )
+    .await
+    {
+        return Ok(false);
+    }
+    let dir = partition.base_dir().remote.clone();
     let file = spawn_blocking_io(move || writer.upload(&dir, offsets, term.0)).await?;
     let segment = RemoteSegment { file, first_index: first.0, last_index: last.0 };
-    let is_committed = commit(partition, RemoteLogChange::Add(segment), term).await;
-    state.clean_in =
-        was_clean_in.filter(|_| partition.remote_log().segments.last() == Some(&segment));
-    Ok(is_committed)
+    Ok(commit(partition, RemoteLogChange::Add(segment), term).await)
 }
 
 /// An object that is not uploaded yet, with the offsets and the last entry that it replaces.
@@ -375,6 +488,7 @@ fn read_records(
     let Some((mut next, end)) = range.filter(|(start, end)| start < end) else { return Ok(None) };
     let (mut writer, start) = (BaseFileWriter::for_object(), next.0);
     let aborted = partition.transactions().aborted().unwrap_or_default();
+    let in_doubt = partition.transactions().in_doubt();
     while next < end {
         let batches = match partition.log.read_offsets(next, end, READ_BYTES) {
             // No replica has these records.
@@ -388,7 +502,9 @@ fn read_records(
         };
         for record in batches.iter().flat_map(|batch| reader::records(batch, Offset(0))) {
             let (offset, record) = record.map_err(io::Error::other)?;
-            if !aborted.contains(offset) {
+            if in_doubt.contains(offset) {
+                writer.push_loss(offset..offset.next())?;
+            } else if !aborted.contains(offset) {
                 writer.push(offset, &record)?;
             }
         }

@@ -10,15 +10,14 @@ use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 use aklight_common::sample::Value;
 use aklight_common::series::{self, SeriesRecord};
-use aklight_tsdb::{Appender, DAY_MS, Samples};
+use aklight_tsdb::{Appender, DAY_MS, SampleValue, Samples};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::{ALERT_FIELD, CONTAINER_FIELD, METADATA_FIELD, kind, put_field_key, put_series_key};
 
-/// How far the time of a sample may be before and after its arrival. Each day in between can cost a flush a file, and
-/// retention keeps the latest days, so samples far in the future would displace real ones.
+/// How far the time of a sample may be before and after its arrival. Each day in between can cost a flush a file.
 pub const TIME_WINDOW_MS: RangeInclusive<i64> = -3650 * DAY_MS..=2 * DAY_MS;
 
 /// The maximum number of fields that are stored of a record outside `metrics/series/`, and the maximum length of a
@@ -26,9 +25,9 @@ pub const TIME_WINDOW_MS: RangeInclusive<i64> = -3650 * DAY_MS..=2 * DAY_MS;
 pub const FIELDS_MAX: usize = 200;
 pub const FIELD_BYTES_MAX: usize = 255;
 
-/// Records without a time of their own that arrive in the same millisecond are moved to the following ones, up to this
-/// far.
-const SHIFT_MS_MAX: i64 = 1000;
+/// Records that state no time in milliseconds, and would get the same one, are moved to the following ones, up to this
+/// far. A time in seconds thus stays within its second.
+const SHIFT_MS_MAX: i64 = 999;
 
 /// A total of deltas continues after a pause of up to this length. After a longer one it begins at 0 again.
 const TOTAL_IDLE_MS_MAX: i64 = 7 * DAY_MS;
@@ -54,8 +53,8 @@ pub trait SampleSink {
         Samples::default()
     }
 
-    /// Returns the last stored sample of a series, if it is not before `from_ms`.
-    fn last(&self, _series: &str, _from_ms: i64) -> Samples {
+    /// Returns the last stored sample of a series in a range.
+    fn last(&self, _series: &str, _times: RangeInclusive<i64>) -> Samples {
         Samples::default()
     }
 }
@@ -75,22 +74,52 @@ impl SampleSink for Appender<'_> {
         Appender::samples(self, series, times).unwrap_or_default()
     }
 
-    fn last(&self, series: &str, from_ms: i64) -> Samples {
-        Appender::last(self, series, from_ms).unwrap_or_default()
+    fn last(&self, series: &str, times: RangeInclusive<i64>) -> Samples {
+        Appender::last(self, series, times).unwrap_or_default()
     }
 }
 
-/// Passes the series and the time of each sample to a function.
-pub struct SampleKeys<F>(pub F);
+/// Passes the series, the time and the value of each sample to a function.
+pub struct SampleVisitor<F>(pub F);
 
-impl<F: FnMut(&str, i64)> SampleSink for SampleKeys<F> {
-    fn number(&mut self, series: &str, ms: i64, _: f64) {
-        self.0(series, ms);
+impl<F: FnMut(&str, i64, SampleValue<'_>)> SampleSink for SampleVisitor<F> {
+    fn number(&mut self, series: &str, ms: i64, value: f64) {
+        self.0(series, ms, SampleValue::Number(value.to_bits()));
     }
 
-    fn object(&mut self, series: &str, ms: i64, _: &[u8]) {
-        self.0(series, ms);
+    fn object(&mut self, series: &str, ms: i64, object: &[u8]) {
+        self.0(series, ms, SampleValue::Object(object));
     }
+}
+
+/// Why a record has samples that the history cannot take.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum InvalidSample {
+    #[error(
+        "a sample must have at most {FIELDS_MAX} fields, with names of 1 to {FIELD_BYTES_MAX} bytes: split it, or use a topic outside metrics/"
+    )]
+    Fields,
+    #[error(
+        "a record below metrics/series/ must be a JSON object in the topic metrics/series/JOB/INSTANCE, whose fields job and instance agree with the topic, and whose ts is a number"
+    )]
+    Source,
+    #[error("the field {0:?} is not a series with a number, as in \"orders_total\": 42")]
+    Series(String),
+}
+
+/// What decoding has found out about a record.
+#[derive(Debug, Default)]
+pub struct DecodedRecord {
+    /// The first reason why a sample was left out.
+    pub invalid: Option<InvalidSample>,
+    /// Whether the samples get exactly the time that the record states, even if their series already has it.
+    pub has_exact_time: bool,
+    /// Whether the record states a time that is not plausible, and gets the time of its arrival.
+    pub has_replaced_time: bool,
+    /// Whether a producer or a consumer has written the record. Nobody could correct it, and alerts depend on it.
+    pub is_from_agent: bool,
+    /// Whether the record has no number, and so is no sample.
+    pub has_only_text: bool,
 }
 
 /// The parts of a container's description from which its labels are made.
@@ -175,8 +204,24 @@ impl<'a> PayloadFields<'a> {
         json.deserialize_map(Self(Vec::with_capacity(16))).ok().filter(|_| json.end().is_ok())
     }
 
+    fn get(&self, name: &str) -> Option<&'a str> {
+        self.0.iter().find(|field| field.0 == name).map(|field| field.1)
+    }
+
     fn number(&self, name: &str) -> Option<f64> {
-        number(self.0.iter().find(|field| field.0 == name)?.1)
+        number(self.get(name)?)
+    }
+
+    /// Whether the payload is meant as a sample.
+    fn has_number(&self) -> bool {
+        self.0.iter().any(|(name, json)| name != "ts" && number(json).is_some())
+    }
+
+    /// Returns the field `ts` as a number. A text of RFC 3339 becomes Unix milliseconds, and any other value NaN.
+    fn timestamp(&self) -> Option<f64> {
+        let json = self.get("ts").filter(|json| *json != "null")?.trim_matches('"');
+        let from_text = || Some(json.parse::<jiff::Timestamp>().ok()?.as_millisecond() as f64);
+        Some(number(json).or_else(from_text).unwrap_or(f64::NAN))
     }
 }
 
@@ -190,13 +235,12 @@ pub struct SampleDecoder<'a, S> {
     key: String,
     /// When the current record has arrived, in Unix milliseconds.
     arrival_ms: i64,
-    /// The number of samples that were not valid.
-    pub skipped: u64,
+    decoded: DecodedRecord,
 }
 
 impl<'a, S: SampleSink> SampleDecoder<'a, S> {
-    pub const fn new(sink: &'a mut S) -> Self {
-        Self { sink, key: String::new(), arrival_ms: 0, skipped: 0 }
+    pub fn new(sink: &'a mut S) -> Self {
+        Self { sink, key: String::new(), arrival_ms: 0, decoded: DecodedRecord::default() }
     }
 
     pub const fn sink(&mut self) -> &mut S {
@@ -204,9 +248,11 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
     }
 
     /// Passes the samples of a record to the sink.
-    pub fn decode(&mut self, record: &Record<'_>) {
+    pub fn decode(&mut self, record: &Record<'_>) -> DecodedRecord {
         let Record { topic, payload, .. } = *record;
         self.arrival_ms = (record.time_us / 1000).cast_signed();
+        self.decoded.is_from_agent =
+            !topic.starts_with("metrics/") || topic.starts_with("metrics/docker/");
         if topic.starts_with(series::PREFIX) || topic.starts_with(series::OWN_PREFIX) {
             self.series_record(topic, payload);
         } else if topic.starts_with("metrics/") {
@@ -215,6 +261,27 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             self.container_record(topic, payload);
         } else if topic.starts_with("alerts/") {
             self.alert_record(topic, payload);
+        }
+        std::mem::take(&mut self.decoded)
+    }
+
+    /// Returns the time of the current record in Unix milliseconds. `ts` may also be in seconds, microseconds or
+    /// nanoseconds, because it is plausible in at most one unit.
+    fn record_ms(&mut self, ts: Option<f64>) -> i64 {
+        let Some(ts) = ts else { return self.arrival_ms };
+        if self.is_in_window(ts as i64) {
+            self.decoded.has_exact_time = true;
+            return ts as i64;
+        }
+
+        // An agent always writes milliseconds, but its host's clock may never have been set.
+        let converted = [ts * 1e3, ts / 1e3, ts / 1e6].map(|ms| ms.round() as i64);
+        match converted.into_iter().find(|ms| self.is_in_window(*ms)) {
+            Some(ms) if !self.decoded.is_from_agent => ms,
+            _ => {
+                self.decoded.has_replaced_time = true;
+                self.arrival_ms
+            }
         }
     }
 
@@ -227,14 +294,24 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         fields.number("ts").map(|ms| ms as i64).filter(|ms| self.is_in_window(*ms))
     }
 
-    /// Returns `ms`, or the time just after the current series' last sample if that is not earlier.
+    /// Returns a time from `ms` on that the current series does not have yet, or else `ms`.
     fn unused_ms(&self, ms: i64) -> i64 {
-        self.sink.last(&self.key, ms).times.last().map_or(ms, |last_ms| last_ms + 1)
+        let last_ms = self.sink.last(&self.key, ms..=ms + SHIFT_MS_MAX).times.pop();
+        let Some(last_ms) = last_ms.filter(|last_ms| last_ms - ms < SHIFT_MS_MAX) else {
+            return ms;
+        };
+        // A stated time may be out of order. Records without one keep the order of their arrival.
+        if ms < self.arrival_ms - 1 && self.sink.last(&self.key, ms..=ms).times.is_empty() {
+            return ms;
+        }
+        last_ms + 1
     }
 
     fn put_json(&mut self, topic: &str, field: &str, ms: i64, value: &impl Serialize) {
         put_field_key(&mut self.key, topic, field, kind::JSON);
-        let ms = self.unused_ms(ms.min(self.arrival_ms));
+        let ms = ms.min(self.arrival_ms);
+        let ms =
+            self.sink.last(&self.key, ms..=i64::MAX).times.pop().map_or(ms, |last_ms| last_ms + 1);
         self.sink.object(&self.key, ms, &serde_json::to_vec(value).unwrap_or_default());
     }
 
@@ -248,9 +325,13 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let count = stored.clone().count();
         let stored =
             stored.filter(|(name, _)| (1..=FIELD_BYTES_MAX).contains(&name.len())).take(FIELDS_MAX);
-        let mut ms = self.stated_ms(&fields).unwrap_or(self.arrival_ms);
+        self.decoded.is_from_agent |= fields.get("interval_ms").is_some();
+        let mut ms = self.record_ms(fields.timestamp());
         // A time that the broker has set says nothing about whether two records are the same sample.
         if (0..=1).contains(&(self.arrival_ms - ms)) && !topic.starts_with("metrics/docker/") {
+            self.decoded.has_exact_time = false;
+        }
+        if !self.decoded.has_exact_time {
             let stated_ms = ms;
             for (name, json) in stored.clone() {
                 put_field_key(
@@ -259,12 +340,13 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
                     name,
                     number(json).map_or(kind::JSON, |_| kind::NUMBER),
                 );
-                ms = Some(self.unused_ms(ms))
-                    .filter(|ms| ms - stated_ms <= SHIFT_MS_MAX)
-                    .unwrap_or(ms);
+                ms = ms.max(self.unused_ms(stated_ms));
             }
         }
-        self.skipped += (count - stored.clone().count()) as u64;
+        self.decoded.has_only_text = !fields.has_number();
+        if count > stored.clone().count() && !self.decoded.has_only_text {
+            self.decoded.invalid = Some(InvalidSample::Fields);
+        }
         for (name, json) in stored {
             let value = number(json);
             put_field_key(&mut self.key, topic, name, value.map_or(kind::JSON, |_| kind::NUMBER));
@@ -299,20 +381,43 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
 
     fn series_record(&mut self, topic: &str, payload: &[u8]) {
         let Some(record) = SeriesRecord::parse(topic, payload) else {
-            self.skipped += 1;
+            if PayloadFields::parse(payload).is_some_and(|fields| fields.has_number()) {
+                self.decoded.invalid = Some(InvalidSample::Source);
+            }
             return;
         };
-        let stated_ms = record.header.ts.filter(|ms| self.is_in_window(*ms));
-        let (topic, ms) = (&*record.source_topic, stated_ms.unwrap_or(self.arrival_ms));
+        self.decoded.is_from_agent |= record.header.interval_ms.is_some();
+        let topic = &*record.source_topic;
+        let ms = self.record_ms(record.header.ts.map(|ts| ts as f64));
+        let shifts = !self.decoded.has_exact_time;
+        self.decoded.has_exact_time &= record.header.delta.is_none();
+
         if !record.header.metadata.is_empty() {
             self.put_json(topic, METADATA_FIELD, ms, &record.header.metadata);
         }
         let mut labels = Vec::new();
+        let has_sample = record.samples().any(|(_, value)| value.is_some());
         for (field, value) in record.samples() {
-            match (value.filter(|_| record.parse_labels(field, &mut labels)), record.header.delta) {
-                (None, _) => self.skipped += 1,
-                (Some(value), None) => self.put_value(&labels, topic, ms, value),
-                (Some(value), Some(period)) => self.add_delta(&labels, topic, ms, value, period),
+            let is_addable = |value: &&Value| {
+                record.header.delta.is_none() || value.float().is_none_or(f64::is_finite)
+            };
+            let value = match value.filter(is_addable) {
+                Some(value) if record.parse_labels(field, &mut labels) => value,
+                _ => {
+                    if has_sample && self.decoded.invalid.is_none() {
+                        self.decoded.invalid = Some(InvalidSample::Series(format!("{field:.100}")));
+                    }
+                    continue;
+                }
+            };
+
+            if let Some(period) = record.header.delta {
+                self.add_delta(&labels, topic, ms, value, period);
+            } else if shifts {
+                put_series_key(&mut self.key, &labels, topic, kind_of(value));
+                self.put_value(&labels, topic, self.unused_ms(ms), value);
+            } else {
+                self.put_value(&labels, topic, ms, value);
             }
         }
     }
@@ -336,7 +441,6 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         period: (u64, u64),
     ) {
         let bytes = match delta {
-            Value::Float(value) if !value.is_finite() => return self.skipped += 1,
             Value::Float(value) => value.to_le_bytes().to_vec(),
             Value::Histogram(histogram) => histogram.encode(),
         };
@@ -352,7 +456,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
 
         put_series_key(&mut self.key, labels, topic, kind_of(delta));
         let ms = ms.min(self.arrival_ms + TOTAL_AHEAD_MS_MAX);
-        let stored = self.sink.last(&self.key, ms - TOTAL_IDLE_MS_MAX);
+        let stored = self.sink.last(&self.key, ms - TOTAL_IDLE_MS_MAX..=ms + TOTAL_IDLE_MS_MAX);
         let Some((last_ms, last)) = stored.iter().next_back() else {
             // The total is known to begin at 0. Without this sample, `increase` would miss the first delta.
             let name = labels.iter().find(|label| label.0 == NAME).map_or("", |label| &label.1);

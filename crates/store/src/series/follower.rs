@@ -14,6 +14,7 @@ use crate::partition::Partition;
 use crate::partition::series::{is_sample_topic, may_have_samples};
 use crate::read::reader::{self, ReadAheadSize};
 use crate::replication::spawn_blocking_io;
+use crate::stats::Irregularity;
 
 /// Passes the batches that may have samples to `visit`, until it returns false. `visit` also gets the offsets that the
 /// batches cover, which include any that were skipped. Deleted records are read too, so that all replicas see the same.
@@ -104,11 +105,15 @@ fn append(
         if may_have_samples(record.payload) {
             let arrival_ms = (record.time_us / 1000).cast_signed();
             decoder.sink().begin_record(offset.0, arrival_ms);
-            decoder.decode(&record);
+            let decoded = decoder.decode(&record);
+            if decoded.invalid.is_some() {
+                series.shared.irregular_samples.add(record.topic, Irregularity::Invalid, 1);
+            } else if decoded.has_replaced_time {
+                series.shared.irregular_samples.add(record.topic, Irregularity::ReplacedTime, 1);
+            }
             series.appended_ms.store(arrival_ms, Ordering::Relaxed);
         }
     }
-    series.shared.skipped_samples.inc_by(decoder.skipped);
     appender.advance(offsets.end.0);
     let bytes: usize = batches.iter().map(|batch| batch.body.len()).sum();
     series
@@ -150,6 +155,7 @@ pub async fn flush(partition: &Arc<Partition>) -> io::Result<()> {
         tsdb.flush(now_ms, &|| flushed.stop.is_cancelled())
     })
     .await?;
+    partition.series().shared.wake.notify_one();
     save(partition).await
 }
 

@@ -1,132 +1,284 @@
-//! Limits the number of active series: those that have had a sample within the last hour.
+//! Admits samples before they are written, whichever protocol sends them. So their client gets an error, and the replicas
+//! need not agree on what to drop.
 //!
-//! The limits are applied when a record is written, so that its client gets an error and the replicas need not agree on
-//! what to drop. Each account has a quota (`aklight_common::quota`).
+//! The memory of the active series, those that have had a sample within an hour, is limited in total, for each account
+//! (`aklight_common::quota`), and by their number for each topic. A new series is *reserved* from its admission until a
+//! series store has it. The last admitted sample of each series is remembered, because the stores lag behind the log.
 //!
 //! The log does not say which account wrote a record. So a broker counts the series of a topic for the account that
-//! first wrote to that topic at this broker.
+//! first wrote to that topic at this broker, except for those that another account has added.
+//!
+//! Invariant: no series store is locked while the limiter is.
 
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use aklight_auth::{Principal, SharedResource};
+use aklight_common::labels::{self, Labels, NAME};
 use aklight_common::quota::QuotaUsage;
 use aklight_common::record::{Record, RecordBatch};
-use aklight_common::series;
-use foldhash::{HashMap, HashSet};
+use aklight_common::{PartitionId, series};
+use aklight_tsdb::{SampleValue, SeriesSize, Tsdb};
+use foldhash::HashMap;
+use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 
-use super::SeriesConfig;
-use super::decode::{FIELDS_MAX, SampleDecoder, SampleKeys};
+use super::decode::{FIELDS_MAX, SampleDecoder, SampleVisitor};
+use super::{FIELD, FILESYSTEM_METRIC, METADATA_FIELD, SeriesConfig};
+use crate::blocking::run_blocking;
 use crate::error::StoreError;
-use crate::partition::Partition;
 use crate::partition::series::may_have_samples;
+use crate::partition::{Partition, Partitions};
+use crate::stats::Irregularity;
 
 /// Records of the line protocol, Kafka and MQTT may exceed the limits by this part. They are refused as a whole, and
 /// alerts depend on them. So a sender of OTLP or remote write that has reached a limit must not lock them out.
 const RECORD_HEADROOM_DIVISOR: usize = 10;
 
-/// The shortest field of a sample, as in `"a":1,`.
-const FIELD_BYTES_MIN: usize = 6;
+/// A longer payload takes over a millisecond to decode, and must not block a thread of the runtime.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// After this many minutes, a write has reached the local series store or has failed.
+const PENDING_MINUTES_MAX: u8 = 2;
+
+/// After this many minutes without a sample, a series on another broker is no longer active.
+const REMOTE_MINUTES_MAX: u8 = 60;
+
+/// The hash of a series' encoded labels.
+type SeriesHash = u64;
+
+/// The last sample of a series that this broker has admitted.
+#[derive(Clone, Copy)]
+struct LastSample {
+    ms: i64,
+    value_hash: u64,
+    /// The series has no sample after this time, as far as this broker knows.
+    newest_ms: i64,
+    idle_minutes: u8,
+}
+
+struct ReservedSeries {
+    /// `None` if its partition is on other brokers. It then stays reserved while it gets samples.
+    labels: Option<Labels>,
+    topic: Arc<str>,
+    /// The account that has added it, if the topic counts for another.
+    other_account: Option<Arc<str>>,
+    size: SeriesSize,
+    idle_minutes: u8,
+}
 
 #[derive(Default)]
-struct AccountUsage {
-    topics: HashSet<Arc<str>>,
-    active: usize,
-    reserved: usize,
+struct TopicUsage {
+    account: Option<Arc<str>>,
+    /// What the local stores had at the last refresh.
+    active: SeriesSize,
+    reserved: SeriesSize,
+    /// How much of both other accounts have added, in bytes.
+    other_accounts: BTreeMap<Arc<str>, usize>,
 }
 
 #[derive(Default)]
 struct SeriesUsage {
-    active: usize,
-    /// The new series of requests that are being written.
-    reserved: usize,
-    reserved_by_topic: HashMap<String, usize>,
-    accounts: HashMap<String, AccountUsage>,
-    /// The topics that belong to an account.
-    owned: HashSet<Arc<str>>,
-    /// For each source whose partition is on other brokers: its active series, and for how many minutes that is old.
-    remote: HashMap<String, (usize, u32)>,
+    /// The memory of the series that the local stores had at the last refresh, and of those reserved for them, in bytes.
+    active_bytes: usize,
+    reserved_bytes: usize,
+    /// The memory of the active and the reserved series of each account's topics. Clients without a quota are `None`.
+    account_bytes: HashMap<Option<Arc<str>>, usize>,
+    topics: HashMap<Arc<str>, TopicUsage>,
+    reserved: HashMap<SeriesHash, ReservedSeries>,
+    last_samples: HashMap<SeriesHash, LastSample>,
 }
-
-/// After this many minutes without a request, the series of a source on other brokers are no longer active.
-const REMOTE_MINUTES_MAX: u32 = 60;
 
 /// The active series on the broker that has the replica of a source's partition.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RemoteUsage {
-    pub source_active: usize,
-    pub broker_active: usize,
+    pub source_active: SeriesSize,
+    pub broker_bytes: usize,
 }
 
-/// Counts the active series of a broker, in total and for each account.
-pub struct SeriesLimiter {
-    pub config: SeriesConfig,
-    usage: Mutex<SeriesUsage>,
+/// A sample that is about to be written.
+pub struct NewSample<'a> {
+    /// The encoded labels.
+    pub series: &'a str,
+    pub ms: i64,
+    pub value: SampleValue<'a>,
 }
 
-/// New series that count against the limits until this value is dropped.
-pub struct SeriesReservation {
-    limiter: Arc<SeriesLimiter>,
-    account: Option<String>,
-    by_topic: HashMap<String, usize>,
+/// The topic of a series, and where it is stored.
+pub struct SeriesSource<'a> {
+    pub topic: &'a str,
+    /// The local replicas that may have series of the topic.
+    pub partitions: &'a [Arc<Partition>],
+    /// Set if the samples go to other brokers.
+    pub remote: Option<RemoteUsage>,
 }
 
-fn active_in<'a>(
-    partitions: &[Arc<Partition>],
-    topics: impl Iterator<Item = &'a str> + Clone,
-) -> usize {
-    partitions.iter().map(|partition| partition.series().tsdb.active_series(topics.clone())).sum()
+/// What the stores know about the series of a new sample.
+pub struct StoredState {
+    pub is_active: bool,
+    /// The series has no sample after this time.
+    pub newest_ms: i64,
+    /// Whether it has another value at the time of the sample.
+    pub has_conflict: bool,
 }
 
-impl SeriesUsage {
-    fn recount_accounts(&mut self, partitions: &[Arc<Partition>]) {
-        for account in self.accounts.values_mut() {
-            let remote: usize =
-                account.topics.iter().filter_map(|topic| Some(self.remote.get(&**topic)?.0)).sum();
-            account.active =
-                remote + active_in(partitions, account.topics.iter().map(|topic| &**topic));
-        }
-    }
-
-    fn assign(&mut self, account: Option<&str>, topic: &str) {
-        if let Some(account) = account.filter(|_| !self.owned.contains(topic)) {
-            let topic = Arc::<str>::from(topic);
-            self.accounts.entry(account.to_owned()).or_default().topics.insert(topic.clone());
-            self.owned.insert(topic);
-        }
-    }
-
-    /// Checks that `count` series can be added to `active` ones, if there may be `series_max` in all.
-    fn check(
-        &self,
-        account: Option<&str>,
-        count: usize,
-        (active, series_max): (usize, usize),
-    ) -> Result<(), SeriesLimit> {
-        let (used, limit) = ((active + self.reserved) as u64, series_max as u64);
-        let own = account
-            .map(|name| self.accounts.get(name).map_or(0, |it| it.active + it.reserved) as u64);
-        match own {
-            _ if used + count as u64 > limit => Err(SeriesLimit::Total),
-            Some(own) if count as u64 > (QuotaUsage { own, used, limit }).remaining() => {
-                Err(SeriesLimit::Account)
-            }
-            _ => Ok(()),
-        }
-    }
+/// Whether the history will have a sample whose series is within the limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SampleOutcome {
+    Admitted,
+    /// The series has another value at that time.
+    Conflict,
 }
 
-/// The limit that a new series would exceed.
+/// Why a series is refused.
 #[derive(Debug, Clone, Copy)]
 pub enum SeriesLimit {
     Total,
     Account,
     Source,
+    /// The built-in rules read it.
+    ReservedName,
+}
+
+/// Counts the active series of a broker, in total and for each account.
+pub struct SeriesLimiter {
+    pub config: SeriesConfig,
+    hasher: RandomState,
+    usage: Mutex<SeriesUsage>,
+}
+
+/// The samples of one record or request. If it is dropped without [`Self::commit`], they no longer count.
+pub struct SeriesReservation {
+    limiter: Arc<SeriesLimiter>,
+    principal: Principal,
+    has_headroom: bool,
+    /// The series that were reserved, and their size by topic.
+    reserved: Vec<SeriesHash>,
+    reserved_by_topic: HashMap<Arc<str>, SeriesSize>,
+    reserved_bytes: usize,
+    /// The entries of `last_samples` that were replaced.
+    replaced: Vec<(SeriesHash, Option<LastSample>)>,
+}
+
+fn stores(partitions: &[Arc<Partition>]) -> impl Iterator<Item = &Tsdb> {
+    partitions.iter().map(|partition| &partition.series().tsdb)
+}
+
+fn is_active(partitions: &[Arc<Partition>], series: &str) -> bool {
+    stores(partitions).any(|tsdb| tsdb.newest_ms(series).is_some())
+}
+
+fn active_series(partitions: &[Arc<Partition>], topic: &str) -> SeriesSize {
+    stores(partitions).map(|tsdb| tsdb.active_series(topic)).sum()
+}
+
+/// Whether only a broker may write or derive a series.
+fn has_reserved_name(series: &str) -> bool {
+    let name = labels::value(series, NAME);
+    let is_broker = |instance: &str| {
+        instance == "cluster"
+            || !instance.is_empty() && instance.bytes().all(|byte| byte.is_ascii_digit())
+    };
+    name == FILESYSTEM_METRIC
+        || name.starts_with("aklight_")
+            && labels::value(series, "job") == series::OWN_JOB
+            && is_broker(labels::value(series, "instance"))
+}
+
+const fn with_headroom(limit: usize) -> usize {
+    limit.saturating_add(limit / RECORD_HEADROOM_DIVISOR)
+}
+
+impl StoredState {
+    /// Each search for a conflict decodes chunks, and takes one of `searches_left`. The stores count those that it misses.
+    fn read(
+        partitions: &[Arc<Partition>],
+        sample: &NewSample<'_>,
+        searches_left: &mut usize,
+    ) -> Self {
+        let NewSample { series, ms, value } = *sample;
+        let in_head = stores(partitions).filter_map(|tsdb| tsdb.newest_ms(series)).max();
+        let newest_ms =
+            stores(partitions).map(Tsdb::untracked_until_ms).chain(in_head).fold(0, i64::max);
+
+        // A block that cannot be read here is compared when it is compacted.
+        let has_conflict = |tsdb: &Tsdb| {
+            let in_blocks = tsdb.local_blocks_at(ms).and_then(|read| read(series).ok());
+            match in_blocks.as_ref().and_then(|samples| samples.value_at(ms)) {
+                Some(stored) => stored != value,
+                None => tsdb.head_has_conflict(series, ms, value),
+            }
+        };
+        let mut state = Self { is_active: in_head.is_some(), newest_ms, has_conflict: false };
+        if ms <= newest_ms && *searches_left > 0 {
+            state.has_conflict = run_blocking(|| stores(partitions).any(has_conflict));
+            *searches_left = if state.has_conflict { 0 } else { *searches_left - 1 };
+        }
+        state
+    }
+}
+
+impl SeriesUsage {
+    /// Ends a reservation. `is_stored` says whether the series is active now.
+    fn release(&mut self, series: SeriesHash, is_stored: bool) {
+        let Some(ReservedSeries { labels, topic, other_account, size, .. }) =
+            self.reserved.remove(&series)
+        else {
+            return;
+        };
+        if labels.is_some() {
+            self.reserved_bytes -= size.bytes;
+        }
+        let Some(usage) = self.topics.get_mut(&topic) else { return };
+        usage.reserved -= size;
+        if !is_stored
+            && let Some(bytes) =
+                other_account.as_ref().and_then(|account| usage.other_accounts.get_mut(account))
+        {
+            *bytes = bytes.saturating_sub(size.bytes);
+        }
+        if let Some(bytes) =
+            self.account_bytes.get_mut(&other_account.or_else(|| usage.account.clone()))
+        {
+            *bytes = bytes.saturating_sub(size.bytes);
+        }
+        if usage.active.count + usage.reserved.count == 0 {
+            self.topics.remove(&topic);
+        }
+    }
+
+    /// Counts the series of a topic for an account, unless they count for another.
+    fn assign(
+        &mut self,
+        topic: &Arc<str>,
+        account: Option<Arc<str>>,
+        active: SeriesSize,
+    ) -> &mut TopicUsage {
+        let usage = self.topics.entry(topic.clone()).or_insert_with(|| {
+            *self.account_bytes.entry(None).or_default() += active.bytes;
+            TopicUsage { active, ..TopicUsage::default() }
+        });
+        if usage.account.is_none() {
+            let bytes = usage.active.bytes + usage.reserved.bytes;
+            *self.account_bytes.entry(None).or_default() -= bytes;
+            *self.account_bytes.entry(account.clone()).or_default() += bytes;
+            usage.account = account;
+        }
+        usage
+    }
 }
 
 impl SeriesLimiter {
     pub fn new(config: SeriesConfig) -> Self {
-        Self { config, usage: Mutex::default() }
+        Self { config, hasher: RandomState::default(), usage: Mutex::default() }
+    }
+
+    /// Returns the retention of samples that is in force, in milliseconds.
+    pub fn retention_ms(&self, partitions: &Partitions) -> i64 {
+        let retention = self.config.with_retention(partitions.stored_retention()).retention;
+        retention.and_then(|retention| retention.as_millis().try_into().ok()).unwrap_or(i64::MAX)
     }
 
     /// Records a refusal of the principal's series, and returns its reason.
@@ -142,29 +294,84 @@ impl SeriesLimiter {
             SeriesLimit::Source => {
                 format!("their source has {source_series_max} active series (--max-source-series)")
             }
+            SeriesLimit::ReservedName => format!(
+                "only brokers store {FILESYSTEM_METRIC}, and aklight_… with the job aklight and their own instances (use another name or job)"
+            ),
         }
     }
 
-    /// Counts the series again, unless their total is unchanged. Returns the total.
-    pub fn refresh(&self, partitions: &[Arc<Partition>]) -> usize {
-        let active =
-            partitions.iter().map(|partition| partition.series().tsdb.stats().active_series).sum();
-        let mut usage = self.usage.lock();
-        if std::mem::replace(&mut usage.active, active) != active {
-            usage.recount_accounts(partitions);
+    /// Ends the reservations that the stores have taken over, and counts the series again. Returns the memory of the
+    /// active series in bytes. It must not be called twice at a time.
+    pub(super) fn refresh(&self, partitions: &[Arc<Partition>]) -> usize {
+        let active_bytes = stores(partitions).map(|tsdb| tsdb.stats().active_series.bytes).sum();
+        let usage = self.usage.lock();
+        if usage.active_bytes == active_bytes && usage.reserved_bytes == 0 {
+            return active_bytes;
         }
-        active
+        drop(usage);
+        run_blocking(|| self.recount(partitions))
     }
 
-    /// Records how many active series a source has on other brokers.
-    pub fn set_remote(&self, topic: &str, active: usize) {
+    fn recount(&self, partitions: &[Arc<Partition>]) -> usize {
+        let usage = self.usage.lock();
+        let mut stored: Vec<_> = usage
+            .reserved
+            .iter()
+            .filter_map(|(hash, series)| Some((*hash, series.labels.clone()?)))
+            .collect();
+        let topics: Vec<_> = usage.topics.keys().cloned().collect();
+        drop(usage);
+
+        // In this order, a series that arrives meanwhile counts twice until the next refresh, and never not at all.
+        stored.retain(|(_, labels)| is_active(partitions, labels.encoded()));
+        let sizes: Vec<_> = topics.iter().map(|topic| active_series(partitions, topic)).collect();
+        let active_bytes = stores(partitions).map(|tsdb| tsdb.stats().active_series.bytes).sum();
+
         let usage = &mut *self.usage.lock();
-        let old = usage.remote.insert(topic.to_owned(), (active, 0)).map_or(0, |it| it.0);
-        if let Some(account) =
-            usage.accounts.values_mut().find(|it| old != active && it.topics.contains(topic))
-        {
-            account.active = (account.active + active).saturating_sub(old);
+        for (topic, active) in topics.iter().zip(sizes) {
+            usage.topics.entry(topic.clone()).and_modify(|topic| topic.active = active);
         }
+        stored.into_iter().for_each(|(hash, _)| usage.release(hash, true));
+        usage.topics.retain(|_, topic| topic.active.count + topic.reserved.count > 0);
+        usage.account_bytes.clear();
+        for topic in usage.topics.values_mut() {
+            let mut left = topic.active.bytes + topic.reserved.bytes;
+            for (account, bytes) in &mut topic.other_accounts {
+                *bytes = left.min(*bytes);
+                left -= *bytes;
+                *usage.account_bytes.entry(Some(account.clone())).or_default() += *bytes;
+            }
+            *usage.account_bytes.entry(topic.account.clone()).or_default() += left;
+        }
+        usage.active_bytes = active_bytes;
+        active_bytes
+    }
+
+    /// Forgets the series that get no more samples. Call it once a minute, between refreshes.
+    pub(super) fn expire(&self, partitions: &[Arc<Partition>]) {
+        self.recount(partitions);
+        let usage = &mut *self.usage.lock();
+        usage.last_samples.retain(|_, sample| {
+            sample.idle_minutes += 1;
+            sample.idle_minutes <= PENDING_MINUTES_MAX
+        });
+
+        let mut expired = Vec::new();
+        for (hash, series) in &mut usage.reserved {
+            series.idle_minutes = usage
+                .last_samples
+                .get(hash)
+                .map_or(series.idle_minutes + 1, |sample| sample.idle_minutes);
+            let is_remote = series.labels.is_none();
+            let has_moved_here = is_remote
+                && usage.topics.get(&series.topic).is_some_and(|topic| topic.active.count > 0);
+            let minutes_max = if is_remote { REMOTE_MINUTES_MAX } else { PENDING_MINUTES_MAX };
+            if series.idle_minutes > minutes_max || has_moved_here {
+                expired.push(*hash);
+            }
+        }
+        expired.into_iter().for_each(|hash| usage.release(hash, false));
+        usage.reserved.shrink_to_fit();
     }
 
     /// Returns the reason if a record that another broker forwards has new series, and this broker has reached its limit.
@@ -174,155 +381,310 @@ impl SeriesLimiter {
         partition: &Partition,
         batch: &RecordBatch,
     ) -> Result<(), String> {
-        if self.usage.lock().active < self.record_series_max() {
+        if self.usage.lock().active_bytes / SeriesSize::BYTES_MIN
+            < with_headroom(self.config.series_max)
+        {
             return Ok(());
         }
         let mut is_new = false;
-        let mut sink =
-            SampleKeys(|key: &str, _| is_new |= partition.series().tsdb.newest_ms(key).is_none());
+        let mut sink = SampleVisitor(|series: &str, _, _: SampleValue<'_>| {
+            is_new |= partition.series().tsdb.newest_ms(series).is_none();
+        });
         let mut decoder = SampleDecoder::new(&mut sink);
-        let records = batch.records().map_while(Result::ok);
-        records
-            .filter(|it| it.topic.starts_with("metrics/") && may_have_samples(it.payload))
-            .for_each(|it| decoder.decode(&it));
-        match is_new {
-            true => Err(format!(
+        for record in batch.records().map_while(Result::ok) {
+            if record.topic.starts_with("metrics/") && may_have_samples(record.payload) {
+                decoder.decode(&record);
+            }
+        }
+        if is_new {
+            return Err(format!(
                 "the leader has reached its limit of {} active series (--max-series)",
                 self.config.series_max
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 
-    const fn record_series_max(&self) -> usize {
-        self.config.series_max.saturating_add(self.config.series_max / RECORD_HEADROOM_DIVISOR)
-    }
-
-    /// Forgets which account has written to the topics that have no active series, and counts the series again.
-    pub(super) fn forget_inactive(&self, partitions: &[Arc<Partition>]) {
-        let usage = &mut *self.usage.lock();
-        let SeriesUsage { accounts, owned, reserved_by_topic, remote, .. } = usage;
-        remote.retain(|topic, (_, minutes)| {
-            *minutes += 1;
-            *minutes <= REMOTE_MINUTES_MAX && active_in(partitions, [&**topic].into_iter()) == 0
-        });
-        owned.retain(|topic| {
-            reserved_by_topic.contains_key(&**topic)
-                || remote.contains_key(&**topic)
-                || active_in(partitions, [&**topic].into_iter()) > 0
-        });
-        accounts.retain(|_, account| {
-            account.topics.retain(|topic| owned.contains(topic));
-            account.reserved > 0 || !account.topics.is_empty()
-        });
-        usage.recount_accounts(partitions);
-    }
-
-    /// Checks a record that may have samples. It is decoded only if it could exceed a limit.
+    /// Admits all samples of a record for the partition `target`, or none.
     ///
     /// # Errors
-    /// `Refused` if its new series exceed a limit.
-    pub fn check_record(
-        &self,
+    /// `Refused` if its new series exceed a limit. `Invalid` if the history would not have one of its samples.
+    pub fn admit_record(
+        self: &Arc<Self>,
         principal: &Principal,
         record: &Record<'_>,
-        partitions: impl FnOnce() -> Vec<Arc<Partition>>,
+        partitions: &Partitions,
+        target: PartitionId,
     ) -> Result<(), StoreError> {
-        let account = principal.quota_account();
-        let series_max = self.record_series_max();
-        let fields_max = record.payload.len() / FIELD_BYTES_MIN + 1;
-        // A delta has a second series, for its ids.
-        let (topic, count_max) = match series::source(record.topic) {
-            Some(source) => (&record.topic[..series::PREFIX.len() + source.len()], 2 * fields_max),
-            None => (record.topic, fields_max.min(FIELDS_MAX)),
-        };
-        let check = |count| {
-            let mut usage = self.usage.lock();
-            usage
-                .check(account, count, (usage.active, series_max))
-                .map(|()| usage.assign(account, topic))
-        };
-        if check(count_max).is_ok() {
-            return Ok(());
+        let mut reservation = SeriesReservation::new(self.clone(), principal.clone());
+        reservation.has_headroom = true;
+        let mut add = || reservation.add_record(record, partitions, target);
+        if record.payload.len() > INLINE_BYTES_MAX {
+            run_blocking(add)?
+        } else {
+            add()?
         }
-        let (partitions, mut count) = (partitions(), 0);
-        let mut sink = SampleKeys(|key: &str, _| {
-            count += usize::from(
-                partitions.iter().all(|partition| partition.series().tsdb.newest_ms(key).is_none()),
-            );
-        });
-        SampleDecoder::new(&mut sink).decode(record);
-        let refuse = |limit| {
-            StoreError::Refused(format!(
-                "the record has {count} new series, and {}",
-                self.refuse(principal, limit)
-            ))
-        };
-        if count == 0 { Ok(()) } else { check(count).map_err(refuse) }
+        reservation.commit();
+        Ok(())
     }
 }
 
 impl SeriesReservation {
-    pub fn new(limiter: Arc<SeriesLimiter>, account: Option<&str>) -> Self {
-        Self { limiter, account: account.map(str::to_owned), by_topic: HashMap::default() }
+    pub fn new(limiter: Arc<SeriesLimiter>, principal: Principal) -> Self {
+        Self {
+            limiter,
+            principal,
+            has_headroom: false,
+            reserved: Vec::new(),
+            reserved_by_topic: HashMap::default(),
+            reserved_bytes: 0,
+            replaced: Vec::new(),
+        }
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.by_topic.is_empty()
+    /// Keeps the samples counted, because they are going to be written.
+    pub fn commit(mut self) {
+        self.reserved.clear();
+        self.replaced.clear();
     }
 
-    /// Counts the series of a topic for this account, unless they count for another.
-    pub fn assign(&self, topic: &str) {
-        self.limiter.usage.lock().assign(self.account.as_deref(), topic);
-    }
-
-    /// Reserves a new series of a source's topic.
-    ///
-    /// # Errors
-    /// The limit that it would exceed.
-    pub fn reserve(
+    fn add_record(
         &mut self,
-        topic: &str,
-        partitions: &[Arc<Partition>],
-        remote: Option<RemoteUsage>,
-    ) -> Result<(), SeriesLimit> {
-        if self.is_empty() && remote.is_none() {
-            self.limiter.refresh(partitions);
+        record: &Record<'_>,
+        partitions: &Partitions,
+        target: PartitionId,
+    ) -> Result<(), StoreError> {
+        let related =
+            LazyCell::new(|| partitions.related(partitions.streams().for_topic(record.topic)));
+        let source = || SeriesSource {
+            topic: record.topic,
+            partitions: &related,
+            remote: partitions.local(target).is_none().then(RemoteUsage::default),
+        };
+
+        let mut limit = None;
+        let mut searches_left = FIELDS_MAX;
+        let mut has_conflict = false;
+        let mut newest_ms = None;
+        let mut sink = SampleVisitor(|series: &str, ms, value: SampleValue<'_>| {
+            if limit.is_some() {
+                return;
+            }
+            newest_ms = newest_ms.max(Some(ms));
+            let sample = NewSample { series, ms, value };
+            match self
+                .add(&sample, source, || StoredState::read(&related, &sample, &mut searches_left))
+            {
+                // Metadata gets the next free millisecond.
+                Ok(SampleOutcome::Conflict) => {
+                    has_conflict |= labels::value(series, FIELD) != METADATA_FIELD
+                }
+                Ok(SampleOutcome::Admitted) => {}
+                Err(exceeded) => limit = Some(exceeded),
+            }
+        });
+        let decoded = SampleDecoder::new(&mut sink).decode(record);
+
+        if let Some(invalid) = decoded.invalid {
+            return Err(StoreError::Invalid(invalid.to_string()));
         }
-        let (active, config) = (active_in(partitions, [topic].into_iter()), &self.limiter.config);
-        let mut usage = self.limiter.usage.lock();
-        let (active, total) = remote
-            .map_or((active, usage.active), |it| (active + it.source_active, it.broker_active));
-        usage.check(self.account.as_deref(), 1, (total, config.series_max))?;
-        if active + usage.reserved_by_topic.get(topic).unwrap_or(&0) >= config.source_series_max {
-            return Err(SeriesLimit::Source);
+        if let Some(limit) = limit {
+            let reason = self.limiter.refuse(&self.principal, limit);
+            return Err(StoreError::Refused(format!("the record has new series, and {reason}")));
         }
-        usage.reserved += 1;
-        self.account
-            .iter()
-            .for_each(|account| usage.accounts.entry(account.clone()).or_default().reserved += 1);
-        for by_topic in [&mut usage.reserved_by_topic, &mut self.by_topic] {
-            *by_topic.entry(topic.to_owned()).or_default() += 1;
+
+        let now_ms = (record.time_us / 1000).cast_signed();
+        let is_expired =
+            newest_ms.is_some_and(|ms| now_ms - ms > self.limiter.retention_ms(partitions));
+        if decoded.is_from_agent || decoded.has_only_text {
+            // No alert may depend on the clock of a host. The stores count the conflicts.
+            if is_expired && let Some(partition) = partitions.default.first() {
+                partition.series().shared.irregular_samples.add(
+                    record.topic,
+                    Irregularity::Expired,
+                    1,
+                );
+            }
+        } else if is_expired {
+            let text = "the sample is older than the history's retention (--series-retention, or `aklight retention`): check its ts";
+            return Err(StoreError::Invalid(text.to_owned()));
+        } else if has_conflict && decoded.has_exact_time {
+            return Err(StoreError::Invalid(format!(
+                "{} was already sent another value for this time, and the history cannot be changed: send another ts, or none",
+                record.topic
+            )));
         }
         Ok(())
+    }
+
+    /// Adds a sample, and reserves its series if that is new. The functions are not called for the usual sample, which
+    /// follows a recent one of its series.
+    ///
+    /// # Errors
+    /// The limit that the series would exceed.
+    pub fn add<'a>(
+        &mut self,
+        sample: &NewSample<'_>,
+        source: impl FnOnce() -> SeriesSource<'a>,
+        stored: impl FnOnce() -> StoredState,
+    ) -> Result<SampleOutcome, SeriesLimit> {
+        let hash = self.limiter.hasher.hash_one(sample.series);
+        let value_hash = self.limiter.hasher.hash_one(sample.value);
+        let mut new =
+            LastSample { ms: sample.ms, value_hash, newest_ms: sample.ms, idle_minutes: 0 };
+
+        let is_known = match self.limiter.usage.lock().last_samples.get_mut(&hash) {
+            Some(last) if sample.ms > last.newest_ms => {
+                self.replaced.push((hash, Some(std::mem::replace(last, new))));
+                return Ok(SampleOutcome::Admitted);
+            }
+            Some(last) if sample.ms == last.ms => return Ok(last.compare(&new)),
+            last => last.is_some(),
+        };
+
+        let stored = stored();
+        if !is_known {
+            if has_reserved_name(sample.series) {
+                return Err(SeriesLimit::ReservedName);
+            }
+            self.count(sample.series, &source(), stored.is_active, true)?;
+        }
+        if stored.has_conflict {
+            return Ok(SampleOutcome::Conflict);
+        }
+
+        let last_samples = &mut self.limiter.usage.lock().last_samples;
+        if let Some(last) = last_samples.get(&hash) {
+            // Another client may have been faster.
+            if last.ms == sample.ms {
+                return Ok(last.compare(&new));
+            }
+            new.newest_ms = new.newest_ms.max(last.newest_ms);
+        }
+        new.newest_ms = new.newest_ms.max(stored.newest_ms);
+        self.replaced.push((hash, last_samples.insert(hash, new)));
+        Ok(SampleOutcome::Admitted)
+    }
+
+    /// Reserves a series that the stores keep beside admitted ones, such as their metadata, even beyond the limits.
+    pub fn add_auxiliary(&mut self, series: &str, source: &SeriesSource<'_>) {
+        // Only a check of the limits can fail.
+        let _ = self.count(series, source, is_active(source.partitions, series), false);
+    }
+
+    /// Makes a series count for the account.
+    fn count(
+        &mut self,
+        series: &str,
+        source: &SeriesSource<'_>,
+        is_active: bool,
+        checks_limits: bool,
+    ) -> Result<(), SeriesLimit> {
+        let hash = self.limiter.hasher.hash_one(series);
+        let size = SeriesSize::of(series);
+        let topic = Arc::from(source.topic);
+        let account = self.principal.quota_account().map(Arc::from);
+        let active = active_series(source.partitions, source.topic);
+
+        let usage = &mut *self.limiter.usage.lock();
+        if active.count > 0 {
+            usage.assign(&topic, account.clone(), active);
+        }
+        if usage.reserved.contains_key(&hash) || is_active && source.remote.is_none() {
+            return Ok(());
+        }
+        if !is_active {
+            if checks_limits {
+                self.check_limits(usage, source, &account, size)?;
+            }
+            *self.reserved_by_topic.entry(topic.clone()).or_default() += size;
+            self.reserved_bytes += size.bytes;
+        }
+
+        let topic_usage = usage.assign(&topic, account.clone(), active);
+        topic_usage.reserved += size;
+        let other_account = account.filter(|account| topic_usage.account.as_ref() != Some(account));
+        if let Some(account) = &other_account {
+            *topic_usage.other_accounts.entry(account.clone()).or_default() += size.bytes;
+        }
+        let owner = other_account.clone().or_else(|| topic_usage.account.clone());
+        *usage.account_bytes.entry(owner).or_default() += size.bytes;
+        let labels = source.remote.is_none().then(|| Labels::from_encoded(series));
+        if labels.is_some() {
+            usage.reserved_bytes += size.bytes;
+        }
+        usage
+            .reserved
+            .insert(hash, ReservedSeries { labels, topic, other_account, size, idle_minutes: 0 });
+        self.reserved.push(hash);
+        Ok(())
+    }
+
+    fn check_limits(
+        &self,
+        usage: &SeriesUsage,
+        source: &SeriesSource<'_>,
+        account: &Option<Arc<str>>,
+        size: SeriesSize,
+    ) -> Result<(), SeriesLimit> {
+        let own_bytes = usage.account_bytes.get(account).copied().unwrap_or_default();
+        let mut used_bytes = usage.active_bytes + usage.reserved_bytes;
+        let mut topic_count = usage
+            .topics
+            .get(source.topic)
+            .map_or(0, |topic| topic.active.count + topic.reserved.count);
+        if let Some(remote) = source.remote {
+            // The other broker's numbers lack what is on its way, and this broker's lack what others have sent.
+            let added = self.reserved_by_topic.get(source.topic).map_or(0, |added| added.count);
+            topic_count = topic_count.max(remote.source_active.count + added);
+            used_bytes = own_bytes.max(remote.broker_bytes + self.reserved_bytes);
+        }
+
+        let config = &self.limiter.config;
+        let limit = |count| if self.has_headroom { with_headroom(count) } else { count };
+        let in_series = |bytes: usize| bytes.div_ceil(SeriesSize::BYTES_MIN) as u64;
+        let quota = QuotaUsage {
+            own: in_series(own_bytes),
+            used: in_series(used_bytes),
+            limit: limit(config.series_max) as u64,
+        };
+        if in_series(used_bytes + size.bytes) > quota.limit {
+            Err(SeriesLimit::Total)
+        } else if account.is_some() && in_series(size.bytes) > quota.remaining() {
+            Err(SeriesLimit::Account)
+        } else if topic_count >= limit(config.source_series_max)
+            && !source.topic.starts_with(series::RULES_PREFIX)
+        {
+            Err(SeriesLimit::Source)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl LastSample {
+    /// Compares a sample that has the same time.
+    const fn compare(&self, new: &Self) -> SampleOutcome {
+        if self.value_hash == new.value_hash {
+            SampleOutcome::Admitted
+        } else {
+            SampleOutcome::Conflict
+        }
     }
 }
 
 impl Drop for SeriesReservation {
     fn drop(&mut self) {
-        let usage = &mut *self.limiter.usage.lock();
-        for (topic, count) in &self.by_topic {
-            usage.reserved -= count;
-            if let Some(account) =
-                self.account.as_ref().and_then(|account| usage.accounts.get_mut(account))
-            {
-                account.reserved -= count;
-            }
-            if let Some(left) =
-                usage.reserved_by_topic.remove(topic).map(|it| it - count).filter(|left| *left > 0)
-            {
-                usage.reserved_by_topic.insert(topic.clone(), left);
-            }
+        if self.reserved.is_empty() && self.replaced.is_empty() {
+            return;
+        }
+        let mut usage = self.limiter.usage.lock();
+        self.reserved.iter().for_each(|hash| usage.release(*hash, false));
+        for (hash, previous) in self.replaced.iter().rev() {
+            match previous {
+                Some(previous) => usage.last_samples.insert(*hash, *previous),
+                None => usage.last_samples.remove(hash),
+            };
         }
     }
 }

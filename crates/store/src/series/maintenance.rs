@@ -1,7 +1,8 @@
 //! The background tasks of the series stores: they follow the logs, flush, repair, compact, and delete old days.
 //!
 //! A wrong clock must not delete samples. So a day that is too old by the clock is deleted only if the later days with
-//! samples fill the retention period, or if it has been too old for a grace period by the monotonic clock.
+//! samples fill the retention period, or if it has been too old for a grace period by the monotonic clock. `eviction`
+//! deletes samples for lack of space.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,9 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use aklight_common::boxed;
+use aklight_auth::Authenticator;
+use aklight_common::{PartitionId, boxed};
 use aklight_protocol::api::RetentionSetting;
-use aklight_tsdb::{BlockMeta, DAY_MS, TsdbError};
+use aklight_tsdb::{BlockMeta, Compaction, DAY_MS, SeriesSize, TsdbError};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +24,7 @@ use crate::events::EventLog;
 use crate::partition::series::SharedSeriesState;
 use crate::partition::{Partition, Partitions};
 use crate::replication::spawn_blocking_io;
-use crate::stats::Stats;
+use crate::stats::{Irregularity, Stats};
 
 /// How often the stores append new records. A query appends them itself, so this only limits its work.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,11 +32,14 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks for a flush or a repair, and between two checks for a compaction.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The number of rounds between two counts of the active series.
-const ROUNDS_PER_EXPIRY: u64 = 12;
+/// The time between two searches for series that are no longer active.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pause after a compaction has failed. It may have written much before that.
 const COMPACTION_BACKOFF: Duration = Duration::from_secs(300);
+
+/// The pause after an eviction has failed. It is shorter, because writes may be waiting for the space.
+const EVICTION_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The grace period is the retention period divided by `GRACE_DIVISOR`, and at most `GRACE_MAX`, as for the log.
 const GRACE_DIVISOR: u32 = 10;
@@ -43,7 +48,18 @@ const GRACE_MAX: Duration = Duration::from_hours(48);
 /// Blocks may take this percentage of the disk space for records.
 const BLOCKS_PERCENT: u64 = 50;
 
+/// The heads are flushed before they exceed this part of the space for blocks, so that their owners can be charged.
+const UNFLUSHED_DIVISOR: u64 = 4;
+
+/// The least memory for the samples of all heads, in bytes.
+const HEAD_BYTES_MIN: usize = 64 << 20;
+
 impl SeriesConfig {
+    /// Returns the memory of all heads' samples at which the largest is flushed, in bytes. Writers wait at twice that.
+    fn head_bytes_max(&self) -> u64 {
+        self.series_max.saturating_mul(SeriesSize::BYTES_MIN / 2).max(HEAD_BYTES_MIN) as u64
+    }
+
     /// Returns these settings with the limits of a stored setting.
     pub(crate) fn with_retention(self, stored: RetentionSetting) -> Self {
         let retention = stored.series_ms.map(Duration::from_millis).or(self.retention);
@@ -63,12 +79,13 @@ pub struct SeriesTasks {
     pub partitions: Arc<Partitions>,
     pub shared: Arc<SharedSeriesState>,
     pub limiter: Arc<SeriesLimiter>,
+    pub authenticator: Arc<Authenticator>,
     pub config: SeriesConfig,
     pub events: Arc<EventLog>,
     pub stats: Stats,
 }
 
-/// Returns the last day whose blocks are to be deleted. `days` has the bytes of each day. `expired` is the last day that
+/// Returns the last day whose blocks are too old. `days` has the bytes of each day. `expired` is the last day that
 /// is too old by the clock, and `overdue` the last one that has been so for the grace period.
 fn last_deleted_day(
     days: &BTreeMap<i64, u64>,
@@ -77,11 +94,8 @@ fn last_deleted_day(
 ) -> Option<i64> {
     let retention_days =
         config.retention.map_or(usize::MAX, |it| it.as_millis().div_ceil(DAY_MS as u128) as usize);
-    let mut bytes = 0;
-    let is_deleted = |(later_days, (day, day_bytes)): &(usize, (&i64, &u64))| {
-        bytes += **day_bytes;
-        config.bytes_max.is_some_and(|bytes_max| bytes > bytes_max)
-            || Some(**day) <= overdue.min(expired)
+    let is_deleted = |(later_days, (day, _)): &(usize, (&i64, &u64))| {
+        Some(**day) <= overdue.min(expired)
             || Some(**day) <= expired && *later_days >= retention_days
     };
     days.iter().rev().enumerate().find(is_deleted).map(|(_, (day, _))| *day)
@@ -95,18 +109,28 @@ pub async fn compact(partition: &Arc<Partition>, now_ms: i64) -> Result<(), Tsdb
     let _guard = partition.series().compaction_lock.lock().await;
     for compaction in partition.series().tsdb.compactions(now_ms) {
         partition.log.check_space(compaction.bytes()).map_err(io::Error::other)?;
-        let stop = partition.stop.clone();
-        let compacted =
-            spawn_blocking_io(move || Ok(compaction.run(&|| stop.is_cancelled()))).await??;
-        // Replacing files would make a transfer to another broker start again.
-        while partition.group().is_sending_files() && !partition.stop.is_cancelled() {
-            sleep(FOLLOW_INTERVAL).await;
-        }
-        let (_files, installing) = (partition.group().lock_files().await, partition.clone());
-        spawn_blocking_io(move || installing.series().tsdb.install(compacted)).await?;
-        save(partition).await?;
+        run_compaction(partition, compaction).await?;
     }
     Ok(())
+}
+
+/// Runs a compaction and installs its result. The caller holds the partition's lock for compactions.
+pub(super) async fn run_compaction(
+    partition: &Arc<Partition>,
+    compaction: Compaction,
+) -> Result<(), TsdbError> {
+    let stop = partition.stop.clone();
+    let compacted =
+        spawn_blocking_io(move || Ok(compaction.run(&|| stop.is_cancelled()))).await??;
+    // Replacing files would make a transfer to another broker start again.
+    while partition.group().is_sending_files() && !partition.stop.is_cancelled() {
+        sleep(FOLLOW_INTERVAL).await;
+    }
+
+    let _files = partition.group().lock_files().await;
+    let installing = partition.clone();
+    spawn_blocking_io(move || installing.series().tsdb.install(compacted)).await?;
+    Ok(save(partition).await?)
 }
 
 impl SeriesTasks {
@@ -116,7 +140,16 @@ impl SeriesTasks {
         tokio::join!(self.follow(&stop), self.maintain(&stop), self.compact(&stop));
     }
 
-    fn partitions(&self) -> Vec<Arc<Partition>> {
+    /// Returns the settings that are in force, with the space for blocks on this disk.
+    pub(super) fn effective_config(&self) -> SeriesConfig {
+        let config = self.config.with_retention(self.partitions.stored_retention());
+        SeriesConfig {
+            bytes_max: config.bytes_max_on(&self.stats, self.partitions.has_object_store()),
+            ..config
+        }
+    }
+
+    pub(super) fn partitions(&self) -> Vec<Arc<Partition>> {
         self.partitions.replicas(self.partitions.streams().covering(&sample_patterns()))
     }
 
@@ -161,16 +194,60 @@ impl SeriesTasks {
                     self.report(partition, &mut last_error, "update", &error);
                 }
             }
-            self.shared.active_series.store(self.limiter.refresh(&partitions), Ordering::Relaxed);
+            self.count_heads(&partitions);
         }
+    }
+
+    /// Updates what the writers know about the heads.
+    fn count_heads(&self, partitions: &[Arc<Partition>]) {
+        let mut disk_bytes = 0;
+        let mut memory_bytes = 0;
+        for series in partitions.iter().map(|partition| partition.series()) {
+            disk_bytes += series.lag_bytes.load(Ordering::Relaxed);
+            let stats = series.tsdb.stats();
+            disk_bytes += stats.unflushed_disk_bytes;
+            memory_bytes += stats.unflushed_memory_bytes;
+            for (topic, count) in series.tsdb.take_conflicts() {
+                self.shared.irregular_samples.add(&topic, Irregularity::Conflict, count);
+            }
+        }
+
+        self.shared.unflushed_bytes.store(disk_bytes, Ordering::Relaxed);
+        self.shared.active_bytes.store(self.limiter.refresh(partitions), Ordering::Relaxed);
+        let is_full = memory_bytes / 2 > self.config.head_bytes_max();
+        if self.shared.is_head_full.swap(is_full, Ordering::Relaxed) {
+            self.shared.progress.notify_waiters();
+        }
+        if self.largest_excessive_head(partitions).is_some() {
+            self.shared.flush_needed.notify_one();
+        }
+    }
+
+    /// Returns the partition with the largest head, if all heads together need a flush.
+    fn largest_excessive_head(&self, partitions: &[Arc<Partition>]) -> Option<PartitionId> {
+        let heads: Vec<_> = partitions
+            .iter()
+            .map(|partition| (partition.id, partition.series().tsdb.stats()))
+            .collect();
+        let disk_bytes: u64 = heads.iter().map(|(_, stats)| stats.unflushed_disk_bytes).sum();
+        let memory_bytes: u64 = heads.iter().map(|(_, stats)| stats.unflushed_memory_bytes).sum();
+        let disk_bytes_max =
+            self.effective_config().bytes_max.map_or(u64::MAX, |bytes| bytes / UNFLUSHED_DIVISOR);
+        if disk_bytes <= disk_bytes_max && memory_bytes <= self.config.head_bytes_max() {
+            return None;
+        }
+        heads.iter().max_by_key(|(_, stats)| stats.unflushed_disk_bytes).map(|(id, _)| *id)
     }
 
     async fn maintain(&self, stop: &CancellationToken) {
         let (mut last_error, mut overdue) = (None, None);
-        for round in 1.. {
-            if stop.run_until_cancelled(sleep(ROUND_INTERVAL)).await.is_none() {
-                return;
-            }
+        let mut expired_at = Instant::now();
+        while stop
+            .run_until_cancelled(timeout(ROUND_INTERVAL, self.shared.flush_needed.notified()))
+            .await
+            .is_some()
+        {
+            let expires_series = expired_at.elapsed() >= EXPIRY_INTERVAL;
             let partitions = self.partitions();
             if let Some(Ok(bytes)) = partitions
                 .first()
@@ -178,19 +255,24 @@ impl SeriesTasks {
             {
                 self.stats.disk_free_bytes.set(bytes.try_into().unwrap_or(i64::MAX));
             }
-            let last_day = self.plan_retention(&partitions, &mut overdue);
+            let last_day = self.plan_retention(&partitions, &mut overdue).await;
+            let excessive = self.largest_excessive_head(&partitions);
             for partition in partitions.iter().filter(|_| !stop.is_cancelled()) {
-                if round % ROUNDS_PER_EXPIRY == 0 {
+                if expires_series {
                     crate::run_blocking(|| {
                         partition.series().tsdb.expire_series(log_time_ms(partition))
                     });
                 }
-                if let Err(error) = self.maintain_partition(partition, last_day, stop).await {
+                if let Err(error) = self
+                    .maintain_partition(partition, last_day, excessive == Some(partition.id), stop)
+                    .await
+                {
                     self.report(partition, &mut last_error, "maintain", &error);
                 }
             }
-            if round % ROUNDS_PER_EXPIRY == 0 {
-                self.limiter.forget_inactive(&partitions);
+            if expires_series {
+                expired_at = Instant::now();
+                crate::run_blocking(|| self.limiter.expire(&partitions));
             }
         }
     }
@@ -199,6 +281,7 @@ impl SeriesTasks {
         &self,
         partition: &Arc<Partition>,
         last_day: Option<i64>,
+        must_flush: bool,
         stop: &CancellationToken,
     ) -> io::Result<()> {
         let tsdb = &partition.series().tsdb;
@@ -211,7 +294,7 @@ impl SeriesTasks {
             tsdb.replace(is_deleted, &[]);
             save(partition).await?;
         }
-        if tsdb.needs_flush(log_time_ms(partition)) {
+        if must_flush || tsdb.needs_flush(log_time_ms(partition)) {
             flush(partition).await?;
         } else if tsdb.may_have_unused_files() {
             save(partition).await?;
@@ -221,7 +304,7 @@ impl SeriesTasks {
 
     /// Returns the last day that is to be deleted, if any is. It is the same for all partitions, so that no sum over
     /// them lacks a part. `overdue` holds the last day that was too old by the clock, and since when it has been.
-    fn plan_retention(
+    async fn plan_retention(
         &self,
         partitions: &[Arc<Partition>],
         overdue: &mut Option<(i64, Instant)>,
@@ -232,11 +315,10 @@ impl SeriesTasks {
         {
             *days.entry(block.day()).or_default() += block.bytes;
         }
-        let config = self.config.with_retention(self.partitions.stored_retention());
-        let bytes_max = config.bytes_max_on(&self.stats, self.partitions.has_object_store());
+        let config = self.effective_config();
         let (stats, stores) =
             (&self.stats.series, || partitions.iter().map(|partition| &partition.series().tsdb));
-        stats.active.set(stores().map(|tsdb| tsdb.stats().active_series as i64).sum());
+        stats.active.set(stores().map(|tsdb| tsdb.stats().active_series.count as i64).sum());
         stats
             .block_samples
             .set(stores().map(|tsdb| tsdb.stats().block_samples.cast_signed()).sum());
@@ -244,7 +326,7 @@ impl SeriesTasks {
         stats.block_bytes.set(days.values().sum::<u64>().cast_signed());
         stats
             .block_bytes_max
-            .set(bytes_max.map_or(0, |bytes| bytes.try_into().unwrap_or(i64::MAX)));
+            .set(config.bytes_max.map_or(0, |bytes| bytes.try_into().unwrap_or(i64::MAX)));
         stats.history_seconds.set(days.len() as i64 * 86_400);
 
         let now_ms = (partitions.first()?.now_us() / 1000).cast_signed();
@@ -257,29 +339,35 @@ impl SeriesTasks {
             .map(|(day, _)| day);
         *overdue = overdue.or(expired.map(|day| (day, Instant::now())));
 
-        let day = last_deleted_day(&days, &SeriesConfig { bytes_max, ..config }, [expired, due])?;
-        if Some(day) > expired {
-            let (kept, mib) = (days.range(day + 1..).count(), bytes_max.unwrap_or_default() >> 20);
-            let text = format!(
-                "the series store has reached its limit of {mib} MiB, and keeps only {kept} days: raise --series-retention-size, or give the broker a larger disk"
-            );
-            self.events.warn("series", text);
+        let day = last_deleted_day(&days, &config, [expired, due])?;
+        if !self.partitions.confirm_settings().await
+            || self.effective_config().retention != config.retention
+        {
+            return None;
         }
         *self.shared.last_deleted_day.lock() = Some(day);
         Some(day)
     }
 
     async fn compact(&self, stop: &CancellationToken) {
-        let (mut last_error, mut pause) = (None, ROUND_INTERVAL);
-        while stop
-            .run_until_cancelled(sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)))
-            .await
-            .is_some()
-        {
+        let mut last_error = None;
+        let mut next_compaction = Instant::now();
+        let mut next_eviction = Instant::now();
+        while stop.run_until_cancelled(sleep(ROUND_INTERVAL)).await.is_some() {
+            if Instant::now() >= next_eviction
+                && let Err(error) = self.evict(stop).await
+            {
+                self.events
+                    .warn("series", format!("cannot free space in the series store: {error}"));
+                next_eviction = Instant::now() + EVICTION_BACKOFF;
+            }
+            if Instant::now() < next_compaction {
+                continue;
+            }
             for partition in self.partitions().iter().filter(|_| !stop.is_cancelled()) {
                 if let Err(error) = compact(partition, log_time_ms(partition)).await {
                     self.report(partition, &mut last_error, "compact", &error);
-                    pause = COMPACTION_BACKOFF;
+                    next_compaction = Instant::now() + COMPACTION_BACKOFF;
                 }
             }
         }
@@ -291,26 +379,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_day_is_deleted_for_its_age_only_with_a_second_reason_and_for_size_at_once() {
+    fn a_day_is_deleted_for_its_age_only_with_a_second_reason() {
         let days = BTreeMap::from([(10, 5), (11, 5), (12, 5), (13, 5)]);
-        let deleted = |retention_days: u64, bytes_max, limits| {
+        let deleted = |retention_days: u64, limits| {
             let retention = Some(Duration::from_hours(24 * retention_days));
-            last_deleted_day(
-                &days,
-                &SeriesConfig { retention, bytes_max, ..SeriesConfig::default() },
-                limits,
-            )
+            last_deleted_day(&days, &SeriesConfig { retention, ..SeriesConfig::default() }, limits)
         };
-        assert_eq!(deleted(2, None, [Some(10), None]), Some(10));
+        assert_eq!(deleted(2, [Some(10), None]), Some(10));
         // The clock has jumped years ahead.
-        assert_eq!(deleted(2, None, [Some(9000), None]), Some(11));
-        assert_eq!(deleted(400, None, [Some(9000), None]), None);
-        assert_eq!(deleted(400, None, [Some(9000), Some(12)]), Some(12));
+        assert_eq!(deleted(2, [Some(9000), None]), Some(11));
+        assert_eq!(deleted(400, [Some(9000), None]), None);
+        assert_eq!(deleted(400, [Some(9000), Some(12)]), Some(12));
         // It was corrected during the grace period.
-        assert_eq!(deleted(400, None, [Some(-387), Some(9000)]), None);
-        assert_eq!(
-            [20, 19, 4].map(|bytes| deleted(400, Some(bytes), [None; 2])),
-            [None, Some(10), Some(13)]
-        );
+        assert_eq!(deleted(400, [Some(-387), Some(9000)]), None);
     }
 }

@@ -20,6 +20,7 @@
 //! A series that does not hold plain numbers also has the label [`KIND`].
 
 pub mod decode;
+mod eviction;
 mod follower;
 pub mod limits;
 mod maintenance;
@@ -30,6 +31,7 @@ mod repair;
 use std::time::Duration;
 
 use aklight_common::Pattern;
+use aklight_common::budget::BudgetError;
 use aklight_common::labels::encode;
 use aklight_common::series::PER_SOURCE_MAX;
 pub use aklight_tsdb::TOPIC;
@@ -64,6 +66,9 @@ pub const METADATA_FIELD: &str = "metadata";
 pub const CONTAINER_FIELD: &str = "container";
 pub const ALERT_FIELD: &str = "alert";
 
+/// The metric that PromQL derives from the disks of hosts.
+pub const FILESYSTEM_METRIC: &str = "aklight_filesystem_used_percent";
+
 /// The settings of the series stores of a broker.
 #[derive(Debug, Clone, Copy)]
 pub struct SeriesConfig {
@@ -71,9 +76,9 @@ pub struct SeriesConfig {
     pub retention: Option<Duration>,
     /// The maximum size of all blocks in bytes, if there is one besides the share of the disk.
     pub bytes_max: Option<u64>,
-    /// The maximum number of active series.
+    /// The maximum number of active series. One with many or long labels counts as several.
     pub series_max: usize,
-    /// The maximum number of active series of one source of OTLP or remote write.
+    /// The maximum number of active series of one topic.
     pub source_series_max: usize,
     /// The memory that one query may take, in bytes.
     pub query_bytes_max: usize,
@@ -96,7 +101,7 @@ impl Default for SeriesConfig {
 
 /// Returns patterns for all topics from which samples are derived.
 pub fn sample_patterns() -> Vec<Pattern> {
-    SAMPLE_PREFIXES.iter().flat_map(|prefix| Pattern::new(&format!("{prefix}#"))).collect()
+    SAMPLE_PREFIXES.iter().flat_map(|prefix| Pattern::new(&format!("{prefix}+/#"))).collect()
 }
 
 /// Replaces `key` by the encoded labels of the series that holds a field of a topic.
@@ -118,10 +123,16 @@ pub fn put_series_key<T: AsRef<str>>(key: &mut String, labels: &[(T, T)], topic:
     after.iter().for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
 }
 
+impl From<BudgetError> for StoreError {
+    fn from(error: BudgetError) -> Self {
+        Self::Refused(aklight_promql::Error::from(error).to_string())
+    }
+}
+
 impl From<TsdbError> for StoreError {
     fn from(error: TsdbError) -> Self {
         match error {
-            TsdbError::TooManySeries => Self::Refused(error.to_string()),
+            TsdbError::Budget(error) => error.into(),
             TsdbError::Corrupt(_) => Self::Unavailable(format!(
                 "{error}: a broker of a cluster repairs it within a minute; otherwise see `aklight doctor`, or query other days"
             )),

@@ -3,19 +3,22 @@
 //! A matcher can be any function, so a selection takes two queries: the first returns the values of the labels, and the
 //! second names those that match.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use aklight_common::budget::Budget;
 use aklight_common::{Offset, Pattern};
 use aklight_tsdb::{
-    LabelMatcher, Samples, SelectRange, SeriesExporter, SeriesSet, Tsdb, TsdbError,
+    LabelMatcher, SampleValue, Samples, SelectRange, SeriesExporter, SeriesSet, SeriesSize, TOPIC,
+    Tsdb, TsdbError,
 };
 use serde::{Deserialize, Serialize};
 
-use super::decode::{SampleDecoder, SampleKeys};
+use super::decode::{SampleDecoder, SampleVisitor};
 use super::{catch_up, read_records};
 use crate::StoreError;
 use crate::blocking::run_cancellable;
@@ -24,8 +27,8 @@ use crate::partition::query::{ByteString, PAGE_BYTES, PartitionQuery};
 use crate::partition::series::is_sample_topic;
 use crate::read::reader;
 
-/// How long a query may take. It is the timeout of the client's whole query.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a query may take. It equals Grafana's default timeout.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A query of a series store that has appended all committed records.
 pub trait SeriesQuery: Clone + Serialize + for<'a> Deserialize<'a> + Send + Sync + 'static {
@@ -33,11 +36,7 @@ pub trait SeriesQuery: Clone + Serialize + for<'a> Deserialize<'a> + Send + Sync
     type Output: Serialize + for<'a> Deserialize<'a> + Send + 'static;
 
     /// Runs the query. It blocks.
-    fn read(
-        &self,
-        replica: &Partition,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Self::Output, StoreError>;
+    fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError>;
 }
 
 impl<Q: SeriesQuery> PartitionQuery for Q {
@@ -51,14 +50,45 @@ impl<Q: SeriesQuery> PartitionQuery for Q {
     async fn run(&self, replica: &Arc<Partition>) -> Result<Q::Output, StoreError> {
         let (query, replica) = (self.clone(), replica.clone());
         let permit = replica.series().shared.remote_queries.clone().acquire_owned().await;
-        run_cancellable(move |cancelled| {
-            let (_permit, is_cancelled) = (permit, || cancelled.is_cancelled());
-            if !catch_up(&replica, &is_cancelled)? {
+        let budget = Budget::new(replica.clock(), TIMEOUT, usize::MAX);
+        let _cancel = budget.cancel_on_drop();
+        run_cancellable(move |_| {
+            let _permit = permit;
+            if !catch_up(&replica, &|| budget.check().is_err())? {
                 return Err(StoreError::Unavailable("the query was cancelled".to_owned()));
             }
-            query.read(&replica, &is_cancelled)
+            query.read(&replica, &budget)
         })
         .await?
+    }
+}
+
+/// Adds the series of a replica that satisfy all matchers to `set`. If there are `readable` patterns, the matchers see only
+/// the series of those topics.
+pub fn select_readable(
+    replica: &Partition,
+    readable: Option<&[Pattern]>,
+    matchers: &[LabelMatcher<'_>],
+    set: &mut SeriesSet,
+) -> Result<(), TsdbError> {
+    let tsdb = &replica.series().tsdb;
+    let Some(readable) = readable else { return tsdb.select(matchers, set) };
+
+    let prefix = match readable {
+        [only] => only.as_str().split(['+', '#']).next().unwrap_or_default().trim_end_matches('/'),
+        _ => "",
+    };
+    let is_readable = |topic: &str| readable.iter().any(|pattern| pattern.matches(topic));
+    let permission = LabelMatcher {
+        is_permission: true,
+        ..LabelMatcher::satisfies(TOPIC, prefix, &is_readable)
+    };
+    tsdb.select(&[matchers, &[permission]].concat(), set)
+}
+
+fn insert_text(texts: &mut BTreeSet<String>, text: &str, budget: &Budget) {
+    if !texts.contains(text) && budget.charge(2 * size_of::<String>() + text.len()).is_ok() {
+        texts.insert(text.to_owned());
     }
 }
 
@@ -70,37 +100,65 @@ impl SeriesQuery for DaysQuery {
     const NAME: &'static str = "days";
     type Output = BTreeSet<i64>;
 
-    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<Self::Output, StoreError> {
+    fn read(&self, replica: &Partition, _: &Budget) -> Result<Self::Output, StoreError> {
         Ok(replica.series().tsdb.days())
     }
 }
 
-/// Returns for each label its values that begin with a prefix. Without a label, returns the names of all labels.
+/// Returns the values of a label. Without a name, returns the names of all labels.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct LabelTextsQuery {
-    pub labels: Vec<(Option<String>, String)>,
+    pub name: Option<String>,
     pub times: RangeInclusive<i64>,
+    pub bytes_max: usize,
 }
 
 impl SeriesQuery for LabelTextsQuery {
     const NAME: &'static str = "label_texts";
+    type Output = BTreeSet<String>;
+
+    fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
+        let budget = budget.child(self.bytes_max);
+        let mut texts = BTreeSet::new();
+        let mut insert = |text: &str| insert_text(&mut texts, text, &budget);
+        replica.series().tsdb.label_texts(
+            self.name.as_deref(),
+            self.times.clone(),
+            &budget,
+            &mut insert,
+        )?;
+        Ok(texts)
+    }
+}
+
+/// Returns for each label the values with which its matcher must be tested.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct LabelValuesQuery {
+    /// The name of each label, and the prefix of its values.
+    pub labels: Vec<(String, String)>,
+    pub readable: Option<Vec<Pattern>>,
+    pub times: RangeInclusive<i64>,
+    pub bytes_max: usize,
+}
+
+impl SeriesQuery for LabelValuesQuery {
+    const NAME: &'static str = "label_values";
     type Output = Vec<BTreeSet<String>>;
 
-    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<Self::Output, StoreError> {
-        let texts = |(name, prefix): &(Option<String>, String)| {
-            let mut texts = BTreeSet::new();
-            replica.series().tsdb.label_texts(
-                name.as_deref(),
-                self.times.clone(),
-                &mut |text| {
-                    if text.starts_with(prefix) && !texts.contains(text) {
-                        texts.insert(text.to_owned());
-                    }
-                },
-            )?;
-            Ok(texts)
+    fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
+        let budget = budget.child(self.bytes_max);
+        let mut set = SeriesSet::new(self.times.clone().into(), budget.clone());
+        let values = |(name, prefix): &(String, String)| {
+            let values = RefCell::default();
+            let collect = |value: &str| {
+                insert_text(&mut values.borrow_mut(), value, &budget);
+                false
+            };
+            let matcher = LabelMatcher::satisfies(name, prefix, &collect);
+            select_readable(replica, self.readable.as_deref(), &[matcher], &mut set)?;
+            Ok(values.into_inner())
         };
-        self.labels.iter().map(texts).collect()
+        self.labels.iter().map(values).collect()
     }
 }
 
@@ -109,6 +167,7 @@ impl SeriesQuery for LabelTextsQuery {
 pub struct SelectQuery {
     /// The name of each label, and its accepted values. An empty value stands for a missing label.
     pub matchers: Vec<(String, BTreeSet<String>)>,
+    pub readable: Option<Vec<Pattern>>,
     pub times: RangeInclusive<i64>,
     pub is_last_only: bool,
     pub bytes_max: usize,
@@ -119,11 +178,7 @@ impl SeriesQuery for SelectQuery {
     const NAME: &'static str = "select";
     type Output = (ByteString, Option<String>);
 
-    fn read(
-        &self,
-        replica: &Partition,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Self::Output, StoreError> {
+    fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
         let predicates: Vec<_> =
             self.matchers.iter().map(|(_, values)| |value: &str| values.contains(value)).collect();
         let matchers = self.matchers.iter().zip(&predicates).map(|((name, values), predicate)| {
@@ -133,14 +188,19 @@ impl SeriesQuery for SelectQuery {
             }
         });
         let range = SelectRange { times: self.times.clone(), is_last_only: self.is_last_only };
-        let mut set = SeriesSet::new(range.clone(), self.bytes_max);
-        replica.series().tsdb.select(&matchers.collect::<Vec<_>>(), &mut set, is_cancelled)?;
+        let mut set = SeriesSet::new(range.clone(), budget.child(self.bytes_max));
+        select_readable(
+            replica,
+            self.readable.as_deref(),
+            &matchers.collect::<Vec<_>>(),
+            &mut set,
+        )?;
         let (mut selected, mut exporter) = (set.into_series(), SeriesExporter::default());
         selected.retain(|series| *series.labels.encoded() > *self.after);
         selected.sort_unstable_by(|one, other| one.labels.encoded().cmp(other.labels.encoded()));
         for series in &selected {
             exporter.add(series, &range)?;
-            if exporter.bytes() >= PAGE_BYTES || is_cancelled() {
+            if exporter.bytes() >= PAGE_BYTES || budget.check().is_err() {
                 return Ok((
                     ByteString(exporter.finish().into()),
                     Some(series.labels.encoded().to_owned()),
@@ -164,13 +224,9 @@ impl SeriesQuery for RecentSamplesQuery {
     const NAME: &'static str = "recent_samples";
     type Output = foldhash::HashMap<String, Vec<i64>>;
 
-    fn read(
-        &self,
-        replica: &Partition,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Self::Output, StoreError> {
+    fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
         let (mut found, bytes) = (Self::Output::default(), std::cell::Cell::new(0));
-        let mut sink = SampleKeys(|key: &str, ms| {
+        let mut sink = SampleVisitor(|key: &str, ms, _: SampleValue<'_>| {
             if self.times.contains(&ms) {
                 if !found.contains_key(key) {
                     bytes.update(|bytes| bytes + size_of::<(String, Vec<i64>)>() + key.len());
@@ -195,7 +251,7 @@ impl SeriesQuery for RecentSamplesQuery {
                     decoder.decode(&record);
                 }
             }
-            match bytes.get() > self.bytes_max || is_cancelled() {
+            match bytes.get() > self.bytes_max || budget.check().is_err() {
                 true => Err(StoreError::Refused(
                     "too many samples have arrived since the query began: run it again".to_owned(),
                 )),
@@ -220,7 +276,7 @@ impl SeriesQuery for SampleAtQuery {
     const NAME: &'static str = "sample_at";
     type Output = Option<f64>;
 
-    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<Option<f64>, StoreError> {
+    fn read(&self, replica: &Partition, _: &Budget) -> Result<Option<f64>, StoreError> {
         Ok(replica.series().tsdb.samples(&self.0, self.1..=self.1)?.values.pop())
     }
 }
@@ -238,9 +294,10 @@ pub struct StoredSeriesQuery {
 pub struct StoredSeries {
     /// For each series: whether it is active, and its samples in the range.
     pub series: Vec<(bool, StoredSamples)>,
-    /// The number of active series of each topic, and of the whole broker.
-    pub active_by_topic: Vec<usize>,
-    pub broker_active: usize,
+    /// The active series of each topic.
+    pub active_by_topic: Vec<SeriesSize>,
+    /// The memory of the broker's active series, in bytes.
+    pub broker_bytes: usize,
 }
 
 /// The fields of [`Samples`].
@@ -249,7 +306,7 @@ pub struct StoredSamples(Vec<i64>, Vec<f64>, Vec<Arc<[u8]>>);
 
 impl From<StoredSamples> for Samples {
     fn from(StoredSamples(times, values, objects): StoredSamples) -> Self {
-        Self { times, values, objects }
+        Self { times, values, objects, ..Self::default() }
     }
 }
 
@@ -257,7 +314,7 @@ impl SeriesQuery for StoredSeriesQuery {
     const NAME: &'static str = "stored_series";
     type Output = StoredSeries;
 
-    fn read(&self, replica: &Partition, _: &dyn Fn() -> bool) -> Result<StoredSeries, StoreError> {
+    fn read(&self, replica: &Partition, _: &Budget) -> Result<StoredSeries, StoreError> {
         let tsdb: &Tsdb = &replica.series().tsdb;
         let untracked_until_ms = tsdb.untracked_until_ms();
         let find = |(key, (first_ms, last_ms)): &(String, (i64, i64))| {
@@ -269,17 +326,13 @@ impl SeriesQuery for StoredSeriesQuery {
             } else {
                 Ok(Samples::default())
             };
-            let Samples { times, values, objects } = samples.unwrap_or_default();
+            let Samples { times, values, objects, .. } = samples.unwrap_or_default();
             (newest_ms.is_some(), StoredSamples(times, values, objects))
         };
         Ok(StoredSeries {
             series: self.series.iter().map(find).collect(),
-            active_by_topic: self
-                .topics
-                .iter()
-                .map(|topic| tsdb.active_series([&**topic].into_iter()))
-                .collect(),
-            broker_active: replica.series().shared.active_series.load(Ordering::Relaxed),
+            active_by_topic: self.topics.iter().map(|topic| tsdb.active_series(topic)).collect(),
+            broker_bytes: replica.series().shared.active_bytes.load(Ordering::Relaxed),
         })
     }
 }

@@ -51,6 +51,11 @@ pub struct StreamDefinition {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StreamChange {
+    /// Records how the keys of a write are divided among the partitions.
+    RouteKeys {
+        stream: u64,
+        routing: super::KeyRouting,
+    },
     Create(Box<StreamDefinition>),
     /// Replaces the settings, if they are still `old`.
     Alter {
@@ -138,6 +143,13 @@ impl StreamTable {
                     new.compaction_changes.insert(id, new.version);
                 }
             }
+            StreamChange::RouteKeys { stream, routing } => {
+                let stream = find_mut(&mut new, *stream)?;
+                let contradiction =
+                    || StoreError::Refused("the stream has another partitioner".to_owned());
+                stream.key_routing =
+                    stream.key_routing.combine(routing).ok_or_else(contradiction)?;
+            }
             StreamChange::Reassign { version, targets } => {
                 for (id, target) in targets {
                     if let Some(old) =
@@ -212,6 +224,11 @@ impl StreamTable {
             }
             StreamChange::AddPartitions { stream, total, .. } => {
                 self.by_id(*stream).is_some_and(|stream| stream.partition_count() == *total)
+            }
+            StreamChange::RouteKeys { stream, routing } => {
+                self.by_id(*stream).is_some_and(|stream| {
+                    stream.key_routing.combine(routing).as_ref() == Some(&stream.key_routing)
+                })
             }
             // These are never refused. Their authors repeat them as long as the table needs them.
             StreamChange::Fence { .. }

@@ -12,6 +12,7 @@
 
 mod assignment;
 mod change;
+mod key_routing;
 mod placement;
 mod relocation;
 mod settings;
@@ -27,6 +28,7 @@ pub use assignment::Assignment;
 pub use change::{
     ACCOUNT_PARTITIONS_MAX, NEW_PARTITIONS_MAX, PARTITIONS_MAX, StreamChange, StreamDefinition,
 };
+pub use key_routing::KeyRouting;
 pub use placement::{
     Liveness, PlacementBroker, PlacementBrokers, PlacementPlanner, REPLICAS_DEFAULT, rack_peers,
 };
@@ -63,6 +65,7 @@ pub struct Stream {
     /// The account whose quota the stream counts against; empty if an administrator created it.
     pub owner: String,
     pub mqtt_partition_levels: u8,
+    pub key_routing: KeyRouting,
     pub settings: StreamSettings,
     /// The partitions with which the stream was created, and those that were added later.
     pub ranges: Vec<PartitionRange>,
@@ -253,6 +256,7 @@ impl StreamTable {
             topics: vec![Pattern::all()],
             owner: String::new(),
             mqtt_partition_levels: 0,
+            key_routing: Default::default(),
             settings: StreamSettings::default(),
             ranges: vec![PartitionRange {
                 first: 0,

@@ -44,7 +44,7 @@ pub struct StreamDefaults {
 }
 
 /// The settings that are in force for the partitions of a stream. See [`StreamSettings`].
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionPolicy {
     pub cleanup: CleanupPolicy,
     /// The limits, which apply only if the cleanup policy deletes.

@@ -1,16 +1,20 @@
 //! Chooses the partition of a record.
 
+use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use aklight_common::PartitionId;
+use aklight_common::boxed;
 use aklight_common::partitioner::djb2;
 use aklight_common::record::{ProducerSequence, Record};
 
 use crate::error::StoreError;
+use crate::metadata::MetadataCommand;
 use crate::partition::Partitions;
 use crate::partition::sequences::SequenceStatus;
 use crate::store::Store;
+use crate::streams::{KeyRouting, StreamChange};
 use crate::streams::{Stream, StreamTable};
 
 /// Routes the records that arrive together by one version of the table of streams.
@@ -18,11 +22,17 @@ pub(super) struct RecordRouter {
     pub(super) streams: Arc<StreamTable>,
     /// For each stream other than `default`, the counter that distributes records without a key.
     round_robin: HashMap<u64, u64>,
+    /// The routing of each stream for which these records say more than the table does.
+    new_routings: BTreeMap<u64, KeyRouting>,
 }
 
 impl RecordRouter {
     pub(super) fn new(store: &Store) -> Self {
-        Self { streams: store.partitions.streams(), round_robin: HashMap::new() }
+        Self {
+            streams: store.partitions.streams(),
+            round_robin: HashMap::new(),
+            new_routings: BTreeMap::new(),
+        }
     }
 
     pub(super) fn refresh(&mut self, store: &Store) {
@@ -48,7 +58,7 @@ impl RecordRouter {
         // Compaction works within a partition, and treats all records without a key as having the same one.
         let compacts = stream.settings.cleanup.compacts();
         let hash = match record.sequence {
-            _ if !record.key.is_empty() => djb2(record.key).into(),
+            _ if !record.key.is_empty() => stream.key_hash(record.key),
             Some(ProducerSequence { producer, sequence }) => {
                 let by_topic = topic_hash(stream, record.topic);
                 let (current, other) =
@@ -81,6 +91,59 @@ impl RecordRouter {
         };
         Ok(original_partition(partitions, stream, record.sequence)?
             .unwrap_or_else(|| stream.partition_for(hash)))
+    }
+
+    /// Notes what a record says about the routing of its stream. Only a compacted stream refuses a contradiction, because
+    /// a Kafka client may choose any partition for a key.
+    #[cold]
+    pub(super) fn add_routing(
+        &mut self,
+        stream: &Stream,
+        implied: &KeyRouting,
+    ) -> Result<(), StoreError> {
+        let current = self.new_routings.get(&stream.id).unwrap_or(&stream.key_routing);
+        if let Some(combined) = current.combine(implied) {
+            self.new_routings.insert(stream.id, combined);
+        } else if stream.settings.cleanup.compacts() {
+            let remedy = match current.hashes.first() {
+                Some(hash) => {
+                    format!("use the partitioner that librdkafka calls {}", hash.partitioner())
+                }
+                None => {
+                    "its keys were placed by a Kafka client's own partitioner, so write with that"
+                        .to_owned()
+                }
+            };
+            return Err(StoreError::Invalid(format!(
+                "the compacted stream {} may have this key in another partition, where this record would not replace it: {remedy}",
+                stream.name
+            )));
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_new_routings(&self) -> bool {
+        !self.new_routings.is_empty()
+    }
+
+    /// Commits the new routings. Returns the partitions of the streams for which that has failed.
+    #[boxed]
+    pub(super) async fn commit_routings(&mut self, store: &Store) -> Vec<PartitionId> {
+        let mut failed = Vec::new();
+        for (stream, routing) in std::mem::take(&mut self.new_routings) {
+            let change = StreamChange::RouteKeys { stream, routing };
+            let is_committed = || store.partitions.streams().has_applied(&change);
+            if !is_committed() {
+                // The table shows whether the write has succeeded.
+                drop(store.metadata.write(&MetadataCommand::Stream(change.clone())).await);
+            }
+            if !is_committed() {
+                failed.extend(
+                    self.streams.by_id(stream).into_iter().flat_map(|stream| stream.partitions()),
+                );
+            }
+        }
+        failed
     }
 
     /// Returns the partition for a message of MQTT, whose order must be kept although it has no key.

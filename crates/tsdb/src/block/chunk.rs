@@ -3,11 +3,12 @@
 //! ```text
 //! chunk   = count first-time duration times kind values       the first time counts from the start of the day
 //! times   = 0, if they are evenly spaced | frame              frame = length position
-//! values  = number (kind 0) | frame (1) | frame summary (2) | frame (3)
+//! values  = number (kind 0) | frame (1) | frame summary (2) | frame size (3)
 //! summary = first last min max sum reset-sum
 //! ```
 //!
 //! The frame of kind 3 holds objects, in lz4: their number, each with its length, and the column of their indexes.
+//! `size` is its length after decompression.
 
 use aklight_common::sample::{ChunkInfo, Summary};
 use aklight_common::varint::{VarintReader, put_float, put_varint};
@@ -16,6 +17,9 @@ use crate::DAY_MS;
 
 /// The maximum number of samples in a chunk. Longer chunks hardly compress better, and a query decodes whole chunks.
 pub const SAMPLES_MAX: usize = 2048;
+
+/// A chunk ends with the sample at which its objects reach this size in bytes.
+pub const OBJECTS_BYTES_MAX: usize = 1 << 20;
 
 /// Where a frame is in its file. The length includes the checksum.
 #[derive(Debug, Clone, Copy)]
@@ -28,7 +32,7 @@ pub struct FrameRef {
 pub enum ChunkValues {
     Constant(f64),
     Numbers(FrameRef),
-    Objects(FrameRef),
+    Objects { frame: FrameRef, bytes: u32 },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -55,11 +59,19 @@ impl FrameRef {
 }
 
 impl ChunkMeta {
+    /// Returns the memory that the decoded objects take, in bytes.
+    pub const fn objects_bytes(&self) -> usize {
+        match self.values {
+            ChunkValues::Objects { bytes, .. } => bytes as usize,
+            _ => 0,
+        }
+    }
+
     /// Returns the references to the frames that hold the samples.
     pub fn frames_mut(&mut self) -> impl Iterator<Item = &mut FrameRef> {
         let values = match &mut self.values {
             ChunkValues::Constant(_) => None,
-            ChunkValues::Numbers(frame) | ChunkValues::Objects(frame) => Some(frame),
+            ChunkValues::Numbers(frame) | ChunkValues::Objects { frame, .. } => Some(frame),
         };
         self.times.iter_mut().chain(values)
     }
@@ -85,9 +97,10 @@ impl ChunkMeta {
                     summary.map(|it| [it.first, it.last, it.min, it.max, it.sum, it.reset_sum]);
                 numbers.into_iter().flatten().for_each(|number| put_float(out, number));
             }
-            ChunkValues::Objects(frame) => {
+            ChunkValues::Objects { frame, bytes } => {
                 out.push(3);
                 frame.encode(out);
+                put_varint(out, bytes.into());
             }
         }
     }
@@ -104,7 +117,10 @@ impl ChunkMeta {
         let values = match kind {
             0 => ChunkValues::Constant(reader.float()?),
             1 | 2 => ChunkValues::Numbers(FrameRef::decode(reader)??),
-            3 => ChunkValues::Objects(FrameRef::decode(reader)??),
+            3 => ChunkValues::Objects {
+                frame: FrameRef::decode(reader)??,
+                bytes: reader.unsigned()?.try_into().ok()?,
+            },
             _ => return None,
         };
         let numbers = match values {

@@ -1,19 +1,22 @@
 //! Reads a block. Every frame is checked before it is decoded, and no content of a file causes a panic.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use aklight_common::budget::Budget;
+use aklight_common::labels;
 use aklight_common::varint::VarintReader;
 use aklight_log::disk::read_exact_at;
 
 use super::chunk::{ChunkMeta, ChunkValues, FrameRef};
 use super::{Block, MAGIC, PAGE_ENTRY_BYTES, SEPARATOR, TRAILER_BYTES, frame_crc};
-use crate::TsdbError;
 use crate::codec::{get_integers, get_numbers};
 use crate::index::{CandidateSeries, LabelMatcher};
 use crate::samples::Samples;
+use crate::{TOPIC, TsdbError};
 
 /// The highest ratio that lz4 reaches. It limits the memory that a frame can claim.
 const LZ4_RATIO_MAX: usize = 255;
@@ -197,24 +200,63 @@ impl Block {
     pub fn select(
         &self,
         matchers: &[LabelMatcher<'_>],
+        budget: &Budget,
         mut visit: impl FnMut(u32, &str, &[u8]) -> Result<(), TsdbError>,
     ) -> Result<(), TsdbError> {
-        let candidates = CandidateSeries::find(matchers, self.meta.series, |matcher, out| {
-            self.scan_values(matcher.name, matcher.prefix, |value, ids| {
-                let (mut ids, mut id) =
-                    (VarintReader::new(if matcher.accepts(value) { ids } else { &[] }), 0_u32);
-                while !ids.is_empty() {
-                    id = id.checked_add(ids.unsigned()?.try_into().ok()?)?;
-                    out.push(id);
-                }
-                Some(matcher.may_accept_after(value))
-            })
-        })?;
+        let mut postings = Vec::new();
+        let candidates =
+            CandidateSeries::find(matchers, self.meta.series, budget, |matcher, visit| {
+                self.scan_values(matcher.name, matcher.prefix, |value, differences| {
+                    let mut differences = VarintReader::new(differences);
+                    let mut id = 0_u32;
+                    postings.clear();
+                    while !differences.is_empty() {
+                        id = id.checked_add(differences.unsigned()?.try_into().ok()?)?;
+                        postings.push(id);
+                    }
+                    (id < self.meta.series).then(|| visit(value, &postings))
+                })
+            })?;
+
         let mut cursor = self.cursor()?;
-        candidates.ids.iter().try_for_each(|id| match cursor.get(*id)? {
-            (labels, chunks) if candidates.matches(labels) => visit(*id, labels, chunks),
-            _ => Ok(()),
-        })
+        for id in &candidates.ids {
+            budget.check()?;
+            let (labels, chunks) = cursor.get(*id)?;
+            if candidates.matches(labels) {
+                visit(*id, labels, chunks)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns how many bytes of the file each topic takes. A shared column counts for its first series, and the index
+    /// is divided by the length of the series' entries.
+    pub fn bytes_by_topic(&self) -> Result<BTreeMap<String, u64>, TsdbError> {
+        #[derive(Default)]
+        struct TopicBytes {
+            columns: u64,
+            entries: u64,
+        }
+
+        let mut topics = BTreeMap::<String, TopicBytes>::new();
+        let mut counted = foldhash::HashSet::default();
+        self.select(&[], &Budget::unlimited(), |_, encoded, chunks| {
+            let bytes = topics.entry(labels::value(encoded, TOPIC).to_owned()).or_default();
+            bytes.entries += (encoded.len() + chunks.len()) as u64;
+            for chunk in self.chunks(chunks) {
+                for frame in chunk?.frames_mut().filter(|frame| counted.insert(frame.position)) {
+                    bytes.columns += u64::from(frame.length);
+                }
+            }
+            Ok(())
+        })?;
+
+        let index_bytes =
+            self.meta.bytes.saturating_sub(topics.values().map(|bytes| bytes.columns).sum());
+        let ratio =
+            index_bytes as f64 / topics.values().map(|bytes| bytes.entries).sum::<u64>() as f64;
+        let total = |bytes: TopicBytes| bytes.columns + (bytes.entries as f64 * ratio) as u64;
+        Ok(topics.into_iter().map(|(topic, bytes)| (topic, total(bytes))).collect())
     }
 
     /// Returns the id of the series with these encoded labels.
@@ -300,7 +342,7 @@ pub fn decode_chunk(
     let decoded = match chunk.values {
         ChunkValues::Constant(_) => Some(()),
         ChunkValues::Numbers(frame) => with_frame(frame, &mut |bytes| get_numbers(bytes, values))?,
-        ChunkValues::Objects(frame) => with_frame(frame, &mut |bytes| {
+        ChunkValues::Objects { frame, .. } => with_frame(frame, &mut |bytes| {
             get_objects(&decompress(bytes)?, values).map(|it| objects = it)
         })?,
     };

@@ -12,7 +12,7 @@ use aklight_log::DiskFile;
 use aklight_log::disk::{remove_if_exists, write_all_at};
 use foldhash::HashMap;
 
-use super::chunk::{ChunkMeta, ChunkValues, FrameRef, SAMPLES_MAX};
+use super::chunk::{ChunkMeta, ChunkValues, FrameRef, OBJECTS_BYTES_MAX, SAMPLES_MAX};
 use super::{BlockDir, BlockMeta, MAGIC, PAGE_ENTRY_BYTES, SEPARATOR, frame_crc};
 use crate::codec::{put_differences, put_integers, put_numbers};
 use crate::samples::Samples;
@@ -199,7 +199,7 @@ impl BlockWriter {
                     self.split(samples, start..end, shorter).map(|()| end)?
                 }
                 None => {
-                    let end = start + times.len().min(SAMPLES_MAX);
+                    let end = start + chunk_length(samples, &samples.values[start..indexes.end]);
                     self.add_chunk(samples, &samples.times[start..end], &samples.values[start..end])
                         .map(|()| end)?
                 }
@@ -221,7 +221,8 @@ impl BlockWriter {
                 |key: &mut _| put_objects(values.iter().map(|value| samples.object(*value)), key);
             let encode =
                 |key: &[u8], out: &mut Vec<u8>| *out = lz4_flex::compress_prepend_size(&key[1..]);
-            ChunkValues::Objects(self.values.frame(&mut self.frames, describe, encode)?)
+            let frame = self.values.frame(&mut self.frames, describe, encode)?;
+            ChunkValues::Objects { frame, bytes: self.values.key[1..].len() as u32 }
         } else if values.iter().all(|value| value.to_bits() == values[0].to_bits()) {
             ChunkValues::Constant(values[0])
         } else {
@@ -301,6 +302,17 @@ impl Drop for BlockWriter {
         // If this fails, the next flush or compaction replaces the file.
         let _ = remove_if_exists(&*self.dir.disk, &self.path);
     }
+}
+
+/// Returns how many of these values of `samples` fit into one chunk.
+fn chunk_length(samples: &Samples, values: &[f64]) -> usize {
+    let mut bytes = 0;
+    let fits = |value: &&f64| {
+        let has_room = bytes < OBJECTS_BYTES_MAX;
+        bytes += samples.object(**value).len();
+        has_room
+    };
+    values.iter().take(SAMPLES_MAX).take_while(fits).count()
 }
 
 /// Appends a byte that sets the column apart from one of numbers, the distinct objects, and the index of each sample.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use aklight_common::budget::Budget;
 use aklight_log::{Disk, MemoryDisk};
 use aklight_tsdb::{DAY_MS, TsdbError};
 
@@ -53,7 +54,7 @@ fn a_flipped_bit_or_a_missing_file_is_an_error_that_names_the_day() {
         let tsdb = open(&disk);
         tsdb.restore(&manifest);
         let error = content(&tsdb)
-            .and_then(|_| tsdb.label_texts(None, ALL, &mut |_| {}))
+            .and_then(|_| tsdb.label_texts(None, ALL, &Budget::unlimited(), &mut |_| {}))
             .expect_err("corrupt");
         assert!(
             matches!(error, TsdbError::Corrupt(_))

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use aklight_common::budget::Budget;
 use aklight_common::labels::{Labels, NAME};
 use aklight_log::{Disk, MemoryDisk};
 use aklight_tsdb::{
@@ -50,8 +51,8 @@ fn compact(tsdb: &Tsdb) -> Result<(), TsdbError> {
 }
 
 fn select(tsdb: &Tsdb, matchers: &[LabelMatcher<'_>]) -> Result<Vec<SelectedSeries>, TsdbError> {
-    let mut set = SeriesSet::new(ALL.into(), usize::MAX);
-    tsdb.select(matchers, &mut set, &|| false).map(|()| set.into_series())
+    let mut set = SeriesSet::new(ALL.into(), Budget::unlimited());
+    tsdb.select(matchers, &mut set).map(|()| set.into_series())
 }
 
 /// Reads everything, chunk by chunk. An object stands for the number that it spells.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use aklight_common::budget::Budget;
 use aklight_common::labels::NAME;
 use aklight_log::MemoryDisk;
 use aklight_tsdb::{DAY_MS, LabelMatcher, SelectRange, SeriesSet, TsdbError};
@@ -35,7 +36,7 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
         );
         let texts = |name, from_ms| {
             let mut texts = BTreeSet::new();
-            tsdb.label_texts(name, from_ms..=i64::MAX, &mut |text| {
+            tsdb.label_texts(name, from_ms..=i64::MAX, &Budget::unlimited(), &mut |text| {
                 _ = texts.insert(text.to_owned())
             })
             .expect("readable");
@@ -46,8 +47,8 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
             (texts(Some("instance"), 0).len(), texts(Some(NAME), START_MS + 1).len()),
             (6000, 0)
         );
-        let full = tsdb.select(&[], &mut SeriesSet::new(ALL.into(), 100_000), &|| false);
-        assert!(matches!(full, Err(TsdbError::TooManySeries)));
+        let full = tsdb.select(&[], &mut SeriesSet::new(ALL.into(), Budget::from_bytes(100_000)));
+        assert!(matches!(full, Err(TsdbError::Budget(_))));
         flush(&tsdb);
     }
 }
@@ -88,15 +89,15 @@ fn the_last_sample_is_found_wherever_it_is() {
         for (end, expected) in [(10, 9.0), (8, 7.0)] {
             let mut set = SeriesSet::new(
                 SelectRange { times: 0..=START_MS + end, is_last_only: true },
-                usize::MAX,
+                Budget::unlimited(),
             );
-            tsdb.select(&[], &mut set, &|| false).expect("readable");
+            tsdb.select(&[], &mut set).expect("readable");
             assert_eq!(
                 set.into_series()[0].last(&(0..=START_MS + end)).expect("readable").values,
                 [expected]
             );
         }
-        assert_eq!(tsdb.appender().last(series.encoded(), 0).expect("readable").values, [9.0]);
+        assert_eq!(tsdb.appender().last(series.encoded(), ALL).expect("readable").values, [9.0]);
         flush(&tsdb);
     }
 }
@@ -110,9 +111,9 @@ fn a_series_stops_counting_after_an_hour_and_leaves_the_head_at_a_flush() {
     appender.append(labels("m", 2).encoded(), START_MS + 1, 2.0);
     drop(appender);
     assert!(!tsdb.needs_flush(START_MS + HOUR_MS) && tsdb.needs_flush(START_MS + 2 * HOUR_MS));
-    assert_eq!(tsdb.active_series(["t"].into_iter()), 3);
+    assert_eq!(tsdb.active_series("t").count, 3);
     tsdb.expire_series(START_MS + 3 * HOUR_MS / 2);
-    assert_eq!((tsdb.active_series(["t"].into_iter()), tsdb.stats().active_series), (1, 1));
+    assert_eq!((tsdb.active_series("t").count, tsdb.stats().active_series.count), (1, 1));
     flush(&tsdb);
     append(&tsdb, &labels("m", 2), [(START_MS + 2, 3.0)]);
     let selected = select(&tsdb, &[LabelMatcher::equals("instance", "2")]).expect("readable");
@@ -132,4 +133,41 @@ fn a_day_is_compacted_when_it_is_complete_or_has_many_blocks() {
         assert_eq!(tsdb.compactions(START_MS + DAY_MS - 1).len(), usize::from(count == 16));
         assert_eq!(tsdb.compactions(START_MS + DAY_MS).len(), usize::from(count > 1));
     }
+}
+
+#[test]
+fn a_predicate_runs_while_the_store_accepts_samples() {
+    let tsdb = open(&MemoryDisk::new());
+    let series = labels("a", 1);
+    append(&tsdb, &series, [(START_MS, 1.0)]);
+
+    // This would wait for ever if the selection held the lock.
+    let predicate = |_: &str| {
+        append(&tsdb, &series, [(START_MS + 1, 2.0)]);
+        true
+    };
+    assert_eq!(
+        select(&tsdb, &[LabelMatcher::satisfies(NAME, "", &predicate)]).expect("readable").len(),
+        1
+    );
+}
+
+#[test]
+fn large_objects_are_compacted_and_read_in_pieces() {
+    const COUNT: i64 = 130;
+    let tsdb = open(&MemoryDisk::new());
+    let object = vec![0; 1 << 20];
+    for first in 0..2 {
+        for index in (first..COUNT).step_by(2) {
+            tsdb.appender().append_object(labels("a", 1).encoded(), START_MS + index, &object);
+        }
+        flush(&tsdb);
+    }
+    compact(&tsdb).expect("the disk works");
+    assert_eq!(tsdb.stats().block_samples, COUNT.cast_unsigned());
+
+    let series = &select(&tsdb, &[]).expect("readable")[0];
+    assert!(matches!(series.samples(&ALL), Err(TsdbError::Budget(_))));
+    let end_ms = series.window_end(&ALL, 10 << 20).expect("readable");
+    assert_eq!(series.samples(&(START_MS..=end_ms)).expect("readable").times.len(), 9);
 }

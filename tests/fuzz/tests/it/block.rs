@@ -10,6 +10,7 @@ use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 
+use aklight_common::budget::Budget;
 use aklight_common::labels::{Labels, NAME};
 use aklight_log::disk::{read_exact_at, write_all_at};
 use aklight_log::{Disk, MemoryDisk};
@@ -71,9 +72,9 @@ fn find_frames(block: &[u8]) -> Vec<Range<usize>> {
 
 /// Reads everything, and merges the block with a late sample.
 fn read_all(tsdb: &Tsdb) -> Result<(), TsdbError> {
-    let mut set = SeriesSet::new(ALL.into(), usize::MAX);
-    tsdb.label_texts(None, ALL, &mut |_| {})?;
-    tsdb.select(&[], &mut set, &|| false)?;
+    let mut set = SeriesSet::new(ALL.into(), Budget::unlimited());
+    tsdb.label_texts(None, ALL, &Budget::unlimited(), &mut |_| {})?;
+    tsdb.select(&[], &mut set)?;
     for series in set.into_series() {
         let samples = series.samples(&ALL)?;
         samples.iter().for_each(|(_, value)| _ = samples.object(value));

@@ -1,8 +1,11 @@
-//! The fuzz targets. They form one binary, because each binary takes seconds to link.
+//! The fuzz targets. They form one binary, because each binary takes seconds to link. `FUZZ_SECONDS` sets their duration.
 
 mod block;
 mod decode;
+mod grammar;
+mod limits;
 mod promql;
+mod rules;
 
 /// Returns how long a target runs.
 #[allow(clippy::disallowed_methods, reason = "a test reads its own settings")]

@@ -1,11 +1,8 @@
 //! Checks that no query makes the parser or the evaluator of PromQL panic, and that a result has no duplicate series.
-//!
-//! Random bytes are rarely a query. So each input is also used as the choices with which a valid query is built.
-//! `FUZZ_SECONDS` sets the duration.
-#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 use std::collections::BTreeSet;
 
+use aklight_common::budget::Budget;
 use aklight_common::histogram::Histogram;
 use aklight_common::labels::Labels;
 use aklight_common::sample::STALE;
@@ -14,11 +11,13 @@ use aklight_promql::{
     SeriesVisitor,
 };
 
+use crate::grammar::check_texts;
+
 const VALUES: [f64; 9] =
     [STALE, 0.0, 1.0, -2.5, 7.0, f64::NAN, f64::INFINITY, f64::MAX, f64::MIN_POSITIVE];
 
 /// In these productions, `V` stands for a vector, `S` for a scalar, `R` for a range, `D` for a duration, `L` for a
-/// label, `O` for an operator and `M` for its matching. The first production of each symbol ends the recursion.
+/// label, `O` for an operator and `M` for its matching.
 const GRAMMAR: [(char, &str); 7] = [
     (
         'V',
@@ -38,22 +37,21 @@ const GRAMMAR: [(char, &str); 7] = [
     ('M', "on(L);ignoring(L);on();on(L) group_left(L);ignoring(L) group_right()"),
 ];
 
-/// Expands a production into a query.
-fn expand_query(production: &str, choices: &mut impl Iterator<Item = u8>, depth: u32) -> String {
-    let expand = |c| match GRAMMAR.iter().find(|(kind, _)| *kind == c) {
-        None => c.to_string(),
-        Some((_, productions)) => {
-            let choice = choices.next().filter(|_| depth < 6).unwrap_or(0);
-            let production = productions.split(';').cycle().nth(choice.into()).unwrap_or_default();
-            expand_query(production, choices, depth + 1)
-        }
-    };
-    production.chars().map(expand).collect()
-}
+/// `M` stands for matchers, `L` for a label, `O` for an operator and `E` for a regular expression.
+const SELECTORS: [(char, &str); 5] = [
+    ('S', r#"a;a{M};{M};{"é.b",M}"#),
+    ('M', r#"LO"E";LO'E';LO`E`;M,M"#),
+    ('L', r#"le;__name__;"a b""#),
+    ('O', "=~;!~;=;!="),
+    (
+        'E',
+        r"a;.;é;;EE;EEE;E|E;(E);(E)*;(E)+?;(E){20};(E){0,1000};[^a];[[:alpha:]];(?i)E;^E$;\b;\w;\\pl;\x00",
+    ),
+];
 
 /// A querier with series built from the fuzzer's input. Samples may be unordered, repeated, histograms or staleness
 /// markers.
-struct FuzzQuerier<'a>(&'a [u8]);
+struct FuzzQuerier<'a>(&'a [u8], &'a Budget);
 
 impl Querier for FuzzQuerier<'_> {
     fn select(&self, selection: &SelectRequest<'_>, visit: SeriesVisitor<'_>) -> Result<(), Error> {
@@ -86,8 +84,8 @@ impl Querier for FuzzQuerier<'_> {
         Ok(())
     }
 
-    fn charge(&self, _: usize) -> Result<(), Error> {
-        Ok(())
+    fn budget(&self) -> &Budget {
+        self.1
     }
 }
 
@@ -95,24 +93,37 @@ impl Querier for FuzzQuerier<'_> {
 fn queries() {
     let steps = EvalSteps::new(0, 600_000, 100_000).expect("valid");
     bolero::check!().with_test_time(crate::duration()).for_each(|input: &[u8]| {
-        let built = expand_query("V", &mut input.iter().copied(), 0);
-        // Replacing one character of a valid query exercises the parser's error handling.
-        let [position, replacement] =
-            [1, 2].map(|back| input.iter().rev().nth(back).copied().unwrap_or_default());
-        let mutated = built.chars().enumerate().map(|(nth, c)| {
-            if nth == usize::from(position) % built.len() { replacement.into() } else { c }
-        });
-        for text in [&String::from_utf8_lossy(input).into_owned(), &mutated.collect(), &built] {
-            let Ok(query) = Query::parse(text) else { continue };
-            drop(query.instant_query(300_000, &FuzzQuerier(input), &mut Annotations::default()));
+        check_texts(&GRAMMAR, input, |text, budget| {
+            let Ok(query) = Query::parse(text, budget) else { return };
+            drop(query.instant_query(
+                300_000,
+                &FuzzQuerier(input, budget),
+                &mut Annotations::default(),
+            ));
             if let Ok(results) =
-                query.range_query(steps, &FuzzQuerier(input), &mut Annotations::default())
+                query.range_query(steps, &FuzzQuerier(input, budget), &mut Annotations::default())
             {
                 let distinct: BTreeSet<_> = results.iter().map(|it| &it.labels).collect();
                 assert_eq!(distinct.len(), results.len(), "{text}");
                 let count = steps.times().count();
                 assert!(results.iter().all(|it| it.values.len() == count), "{text}");
             }
-        }
+        });
+    });
+}
+
+#[test]
+fn selectors() {
+    bolero::check!().with_test_time(crate::duration()).for_each(|input: &[u8]| {
+        let value = String::from_utf8_lossy(input).repeat(16);
+        check_texts(&SELECTORS, input, |text, budget| {
+            let matchers = Query::parse(text, budget).ok().and_then(Query::into_matchers);
+            for matcher in matchers.into_iter().flatten() {
+                let is_accepted = matcher.accepts(&value);
+                if let Some(only_value) = matcher.only_value() {
+                    assert_eq!(is_accepted, value == only_value, "{text}");
+                }
+            }
+        });
     });
 }

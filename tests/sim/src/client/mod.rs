@@ -5,11 +5,13 @@
 //! that it gets.
 
 mod auditor;
+pub mod backup;
 mod connection;
 mod consumer;
 mod frames;
 pub mod kafka;
 pub mod mqtt;
+pub mod pipeline;
 mod producer;
 mod queues;
 mod reader;
@@ -24,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use aklight_common::{Offset, PartitionId};
+use aklight_oracle::Rule;
 pub use auditor::{AuditStatus, audit};
 pub use consumer::{ConsumerSpec, consume};
 use parking_lot::Mutex;
@@ -66,6 +69,8 @@ pub struct ClientContext {
     pub progress: Arc<ClientProgress>,
     /// Whether the run has queues. Retention then deletes records after a few seconds.
     pub has_queues: bool,
+    /// By how much the pauses between writes are longer, because several workloads share the run.
+    pub slowdown: u64,
 }
 
 /// The progress of the clients, which decides when a simulation can end.
@@ -75,12 +80,14 @@ pub struct ClientProgress {
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
     pub delivered: Mutex<BTreeMap<u32, ConsumerProgress>>,
-    /// The violations of guarantees for Kafka, MQTT, series and transactions that clients have found. The oracle does not know these.
+    /// The violations of guarantees that clients have found. The oracle does not know these.
     pub violations: Mutex<Vec<String>>,
     /// The number of requests to change a stream that have succeeded.
     pub stream_changes: AtomicU64,
     pub samples: Mutex<series::SampleHistory>,
     pub transactions: Mutex<transactions::TransactionHistory>,
+    pub pipeline: Mutex<pipeline::PipelineHistory>,
+    pub backup: Mutex<Option<backup::Backup>>,
 }
 
 /// The progress of a persistent consumer.
@@ -102,8 +109,23 @@ impl ClientProgress {
 }
 
 impl ClientContext {
+    /// Reports the first violation of a rule. One cause usually breaks a rule many times.
+    fn report(&self, rule: Rule, text: &str) {
+        let rule = rule.as_str();
+        let mut violations = self.progress.violations.lock();
+        if !violations.iter().any(|violation| violation.starts_with(rule)) {
+            violations
+                .push(format!("{rule}: at {:.3} s, {text}", self.recorder.now_us() as f64 / 1e6));
+        }
+    }
+
     fn is_draining(&self) -> bool {
         *self.phase.borrow() >= RunPhase::Drain
+    }
+
+    /// Pauses between two writes.
+    async fn throttle_ms(&mut self, low: u64, high: u64) {
+        self.pause_ms(low, high * self.slowdown).await;
     }
 
     async fn pause_ms(&mut self, low: u64, high: u64) {

@@ -5,7 +5,11 @@
 //! on.
 
 use aklight_common::queue::{QueueName, QueueSettings};
+use aklight_oracle::Rule;
 use aklight_store::{StoreError, StoreHandle};
+
+use super::ClientContext;
+use super::streams::request;
 
 /// A queue of the simulation, with its dead-letter queue.
 #[derive(Debug, Clone, Copy)]
@@ -43,6 +47,38 @@ pub async fn create(store: &StoreHandle) -> Result<(), StoreError> {
     let unlimited = QueueSettings { max_attempts: None, ..QueueSettings::default() };
     store.queue(named(MAIL.dead_letter_queue)).create(unlimited).await?;
     store.queue(named(MAIL.name)).create(limited).await?;
+    Ok(())
+}
+
+/// Checks that each dead-letter queue has received as many messages as its queue has given up. Returns the reason if that
+/// cannot be decided now.
+pub(super) async fn check_dead_letters(ctx: &ClientContext, broker: u64) -> Result<(), String> {
+    let list = |store: StoreHandle| async move { store.queues().await };
+    let views = request(ctx, broker, list).await?;
+    // The partitions are queried at different times.
+    if views != request(ctx, broker, list).await? || views.iter().any(|view| view.counts.moving > 0)
+    {
+        return Err("messages are moving".to_owned());
+    }
+
+    let counts = |name| {
+        views
+            .iter()
+            .find(|view| view.name.as_str() == name)
+            .map(|view| view.counts)
+            .unwrap_or_default()
+    };
+    for queue in QUEUES {
+        let removed = counts(queue.name).dead_lettered;
+        let received = counts(queue.dead_letter_queue).sent;
+        if removed != received {
+            let text = format!(
+                "broker {broker} counts {removed} dead letters in {}, and {received} in {}",
+                queue.name, queue.dead_letter_queue
+            );
+            ctx.report(Rule::DeadLetterOnce, &text);
+        }
+    }
     Ok(())
 }
 

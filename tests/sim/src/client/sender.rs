@@ -73,7 +73,7 @@ impl SenderState {
                 let (message, _) = oldest.remove_entry();
                 self.ctx.recorder.queue(QueueClientEvent::Accepted { message, id: offset.0 });
             }
-            self.ctx.pause_ms(1, 250).await;
+            self.ctx.throttle_ms(1, 250).await;
         }
         Ok(())
     }

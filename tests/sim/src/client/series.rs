@@ -53,7 +53,7 @@ async fn write(mut ctx: ClientContext) {
         if let Some(mut connection) = Connection::connect_any(&mut ctx, None) {
             // The result of a lost request stays unknown, so its samples may be stored or not.
             while !ctx.is_draining() && write_burst(&mut ctx, &mut connection).await.is_ok() {
-                ctx.pause_ms(10, 200).await;
+                ctx.throttle_ms(10, 200).await;
             }
         }
         ctx.pause_ms(10, 300).await;
@@ -121,9 +121,18 @@ pub async fn audit(mut ctx: ClientContext, status: AuditStatus) {
 }
 
 /// Queries all samples, and reports a wrong result as a violation. Returns the reason if there is no result.
-async fn check(ctx: &ClientContext, mut connection: Connection) -> Result<(), String> {
+async fn check(ctx: &ClientContext, connection: Connection) -> Result<(), String> {
+    let required = ctx.progress.samples.lock().acknowledged.len();
+    check_first(ctx, connection, required).await
+}
+
+/// Like [`check`], if only the first `required` acknowledged samples must exist.
+pub(super) async fn check_first(
+    ctx: &ClientContext,
+    mut connection: Connection,
+    required: usize,
+) -> Result<(), String> {
     let history: &Mutex<SampleHistory> = &ctx.progress.samples;
-    let required = history.lock().acknowledged.len();
     let scope = HistoryScope::Before(PartitionOffsets::default());
     let command =
         Command::History { pattern: "metrics/#", times: 0..=u64::MAX, scope, after: None };
@@ -155,12 +164,7 @@ async fn check(ctx: &ClientContext, mut connection: Connection) -> Result<(), St
         .first()
         .map(|first| format!("lacks {} samples, the first being {first}", missing.len())))
     {
-        let (rule, broker, seconds) =
-            (Rule::ExactQueries.as_str(), connection.broker, ctx.recorder.now_us() as f64 / 1e6);
-        ctx.progress
-            .violations
-            .lock()
-            .push(format!("{rule}: at {seconds:.3} s, broker {broker} {text}"));
+        ctx.report(Rule::ExactQueries, &format!("broker {} {text}", connection.broker));
     }
     Ok(())
 }

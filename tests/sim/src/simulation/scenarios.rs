@@ -7,7 +7,8 @@ use std::fmt;
 use std::time::Duration;
 
 use aklight_common::BrokerId;
-use aklight_protocol::api::{NewStream, RaftGroupView};
+use aklight_common::record::{Record, RecordAttributesBuf};
+use aklight_protocol::api::{CleanupPolicy, NewStream, RaftGroupView, StreamSettings};
 use aklight_store::{ClusterChange, ClusterView, ElectionTimeout, StoreError, StoreHandle};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
@@ -15,7 +16,10 @@ use tokio::sync::oneshot;
 
 use super::Simulation;
 use crate::admin::start_new_host;
+use crate::client::pipeline;
+use crate::features::Features;
 use crate::host::{CrashKind, SimHost, peer};
+use crate::network::Link;
 
 /// How long a scenario waits for a condition, in microseconds. A request to change the cluster ends after 15 seconds.
 const WAIT_US_MAX: u64 = 40_000_000;
@@ -42,6 +46,12 @@ pub enum Scenario {
     ShrinkToOne,
     /// A repeated removal succeeds only when no group depends on the lost broker
     RepeatedRemoval,
+    /// A broker is cut off while the retention is lifted, and for longer than the former retention
+    MissedRetentionChange,
+    /// Leaders are paused while a producer pipelines records
+    PausedLeaders,
+    /// All clocks are 500 days ahead for several rounds of compaction
+    WrongClocks,
 }
 
 impl fmt::Display for Scenario {
@@ -58,6 +68,18 @@ impl Scenario {
             Self::MoveToNewBroker => 1,
             Self::RepeatedRemoval => 5,
             _ => 3,
+        }
+    }
+
+    /// Returns the features of a script that does not use the plain clients.
+    pub(crate) fn features(self) -> Option<Features> {
+        let pipeline = Features { pipeline: true, clock_jumps: Some(false), ..Features::default() };
+        match self {
+            Self::MissedRetentionChange => {
+                Some(Features { changed_retention: true, tiering: true, ..pipeline })
+            }
+            Self::PausedLeaders | Self::WrongClocks => Some(pipeline),
+            _ => None,
         }
     }
 
@@ -81,6 +103,9 @@ impl Scenario {
             Self::MoveToNewBroker => move_to_new_broker(simulation),
             Self::ShrinkToOne => shrink_to_one(simulation),
             Self::RepeatedRemoval => repeated_removal(simulation),
+            Self::MissedRetentionChange => missed_retention_change(simulation),
+            Self::PausedLeaders => paused_leaders(simulation),
+            Self::WrongClocks => wrong_clocks(simulation),
         }
     }
 }
@@ -212,6 +237,86 @@ fn repeated_removal(simulation: &mut Simulation) -> Result<()> {
             groups.iter().all(|group| !group.voters.contains(&lost.0)),
             "broker 5 still votes: {groups:?}"
         );
+    }
+    Ok(())
+}
+
+fn missed_retention_change(simulation: &mut Simulation) -> Result<()> {
+    simulation.run_for(Duration::from_millis(pipeline::LIFT_DELAY_MS_MAX))?;
+
+    // The administrator lifts the retention when it sees this.
+    for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+        simulation.sim.net.set_link(from, to, Link { is_cut: true, ..Link::default() });
+    }
+    simulation.run_for(Duration::from_secs(40))
+}
+
+fn paused_leaders(simulation: &mut Simulation) -> Result<()> {
+    for _ in 0..6 {
+        simulation.run_for(Duration::from_secs(3))?;
+        let groups = simulation.view(1)?.groups;
+        // The producer's stream is the newest one.
+        let Some(leader) = groups.last().and_then(|group| group.leader) else { continue };
+
+        simulation.host(leader)?.pause();
+        simulation.run_for(Duration::from_secs(3))?;
+        simulation.host(leader)?.resume();
+    }
+    Ok(())
+}
+
+fn wrong_clocks(simulation: &mut Simulation) -> Result<()> {
+    const DAY_MS: u64 = 86_400_000;
+    const ROUNDS: Duration = Duration::from_secs(35);
+
+    for (name, lag_ms) in [("lagging", 30 * DAY_MS), ("prompt", 0)] {
+        let pending = simulation.send(1, |store| write_tombstones(store, name, lag_ms))?;
+        simulation.response(pending)?;
+    }
+
+    for skew_ms in [0, 500 * DAY_MS] {
+        for host in &simulation.hosts {
+            host.clock.set_skew_us(1000 * skew_ms.cast_signed());
+        }
+        simulation.run_for(ROUNDS)?;
+
+        let mut counts = Vec::new();
+        for name in ["lagging", "prompt"] {
+            let pending = simulation.send(1, |store| pipeline::read_numbers(store, name))?;
+            counts.push(simulation.response(pending)?.len());
+        }
+        ensure!(
+            counts == [20, 1],
+            "with a skew of {skew_ms} ms, the streams have {counts:?} records"
+        );
+    }
+    Ok(())
+}
+
+/// Creates a compacted stream with this minimum compaction lag, and writes 20 tombstones with one key.
+async fn write_tombstones(store: StoreHandle, name: &str, lag_ms: u64) -> Result<(), StoreError> {
+    let settings = StreamSettings {
+        cleanup: CleanupPolicy::Compact,
+        compaction_lag_ms_min: Some(lag_ms),
+        compaction_lag_ms_max: Some(lag_ms + 1000),
+        ..StreamSettings::default()
+    };
+    let stream = NewStream {
+        name: name.to_owned(),
+        topics: vec![name.to_owned()],
+        settings,
+        ..NewStream::default()
+    };
+    store.create_stream(stream, false).await?;
+
+    let mut attributes = RecordAttributesBuf::default();
+    attributes.set_nulls(false, true);
+    let mut writer = store.writer();
+    for _ in 0..20 {
+        writer.add(&Record { attributes: attributes.get(), ..Record::new(name, b"key", b"") })?;
+    }
+    for append in writer.submit().await {
+        append.wait().await.map_err(|error| StoreError::Unavailable(error.to_string()))?;
     }
     Ok(())
 }

@@ -61,3 +61,9 @@ fn an_injected_bug_is_found() {
     assert!(output.status.success(), "{text}");
     assert!(text.contains("--inject-bug reordered-messages --trace"), "{text}");
 }
+
+#[test]
+#[ignore = "needs --profile sim"]
+fn a_run_with_all_features_has_one_trace() {
+    run_twice(&["--all-features"], &["pipeline_acked"]);
+}

@@ -10,7 +10,9 @@ mod start_times;
 
 use std::io::Read;
 
+use aklight_common::budget::{Budget, DEPTH_MAX};
 use aklight_store::StoreHandle;
+use aklight_store::history::SampleBatch;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -21,19 +23,29 @@ use flate2::read::MultiGzDecoder;
 use opentelemetry_proto::tonic::collector::metrics::v1::{
     ExportMetricsPartialSuccess, ExportMetricsServiceResponse,
 };
-use opentelemetry_proto::tonic::metrics::v1::Metric;
+use opentelemetry_proto::tonic::metrics::v1::{ExponentialHistogramDataPoint, Metric};
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
 pub(super) use start_times::StartTimes;
 
-use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, too_large};
+use super::{
+    DECODED_BYTES_MAX, FIELDS_MAX, check_memory, check_size, count_fields, decode, too_large,
+};
 use crate::body::{header_text, media_type};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState, grpc};
 
 const PROTOBUF: &str = "application/x-protobuf";
+
+/// The memory of a decoded data point, and of any other message or string, in bytes. Empty ones take two bytes in a body.
+const POINT_BYTES: usize = size_of::<ExponentialHistogramDataPoint>();
+const FIELD_BYTES: usize = 128;
+
+/// The depth of the points in a metric, and of the metrics in a request.
+const POINT_DEPTH: usize = 2;
+const METRIC_DEPTH: usize = 3;
 
 /// Stores metrics that OpenTelemetry sends by OTLP/HTTP.
 ///
@@ -108,8 +120,8 @@ async fn store_request(
     is_gzip: bool,
 ) -> Result<Option<ExportMetricsPartialSuccess>, Problem> {
     let (shared, account) = (state.clone(), store.principal().name().to_owned());
-    let add = move |batch: &mut _| {
-        let request = parse_request(body.clone(), is_json, is_gzip)?;
+    let add = move |batch: &mut SampleBatch| {
+        let request = parse_request(body.clone(), is_json, is_gzip, &batch.budget)?;
         series::add(
             &request,
             series::RequestContext {
@@ -127,12 +139,22 @@ async fn store_request(
     }))
 }
 
-fn parse_metric(bytes: &[u8], is_json: bool) -> Result<Metric, Problem> {
+fn parse_metric(bytes: &[u8], is_json: bool, budget: &Budget) -> Result<Metric, Problem> {
+    // One byte can be a count of 64 bits.
+    check_memory(budget, bytes.len() * size_of::<u64>())?;
     if is_json {
-        json::parse_metric(bytes).map_err(|error| invalid("a metric", &error))
-    } else {
-        decode(bytes)
+        check_memory(budget, memchr::memchr_iter(b'{', bytes).count() * POINT_BYTES)?;
+        return json::parse_metric(bytes).map_err(|error| invalid("a metric", &error));
     }
+    // The fields of a short metric are not counted, because they cannot exceed the budget.
+    if bytes.len() * POINT_BYTES > budget.bytes_left() {
+        check_memory(
+            budget,
+            count_fields(bytes, POINT_DEPTH) * POINT_BYTES
+                + count_fields(bytes, DEPTH_MAX) * FIELD_BYTES,
+        )?;
+    }
+    decode(bytes)
 }
 
 /// Returns the name of a metric without decoding its points. It is empty if the metric is not valid.
@@ -142,7 +164,12 @@ fn parse_name(bytes: &[u8], is_json: bool) -> String {
     name.unwrap_or_default().name
 }
 
-fn parse_request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportRequest, Problem> {
+fn parse_request(
+    mut body: Bytes,
+    is_json: bool,
+    is_gzip: bool,
+    budget: &Budget,
+) -> Result<ExportRequest, Problem> {
     if is_gzip {
         let mut decompressed = Vec::new();
         let read = MultiGzDecoder::new(&body[..])
@@ -158,7 +185,9 @@ fn parse_request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<Export
         return Err(too_large());
     }
     if !is_json {
-        return decode_request(body);
+        check_size(&body)?;
+        budget.charge(count_fields(&body, METRIC_DEPTH) * FIELD_BYTES).map_err(|_| too_large())?;
+        return decode(body);
     }
     let request: ExportRequest =
         serde_json::from_slice(&body).map_err(|error| invalid("the body", &error))?;

@@ -222,7 +222,7 @@ impl<'a> ResourceConverter<'a> {
         for scope in scopes {
             for metric in &scope.metrics {
                 let (metric, resource_labels) =
-                    (parse_metric(metric, is_json)?, self.inherited.len());
+                    (parse_metric(metric, is_json, &self.batch.budget)?, self.inherited.len());
                 if let Some(scope) =
                     scope.scope.as_ref().filter(|_| owners.get(&metric.name) == Some(&None))
                 {

@@ -59,7 +59,7 @@ impl StreamRequest {
             Self::DeleteRecords { partition, before } => {
                 store.delete_records(&name, Some(partition), Some(before)).await
             }
-            Self::Delete => store.delete_stream(&name).await,
+            Self::Delete => store.delete_stream(&name, false).await,
         }
     }
 }

@@ -8,9 +8,9 @@ use aklight_oracle::{Event, StoredRecord, StreamEvent, StreamOracle};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
 
-use super::{COMPACTED, PROBE_KEY, TOPICS, random_broker, request};
+use super::{COMPACTED, PROBE_PAYLOAD, TOPICS, random_broker, request};
 use crate::client::auditor::set_status;
-use crate::client::{AuditStatus, ClientContext};
+use crate::client::{AuditStatus, ClientContext, pipeline, transactions};
 
 /// Reads at random brokers until the simulation stops the clients.
 pub async fn read_during_load(mut ctx: ClientContext) {
@@ -63,14 +63,20 @@ pub async fn audit(
     }
 }
 
-/// Writes a record to every partition, except that of the audit log, to which only brokers write.
+/// Writes a record to every partition, except those of other workloads, and those to which only brokers write.
 async fn probe(store: StoreHandle) -> Result<(), StoreError> {
     let views = store.streams().await?;
     let mut writer = store.writer();
     for view in &views {
         let topic = view.topics[0].replace(['#', '+'], "probe");
-        for partition in view.partitions.iter().filter(|_| !topic.starts_with('$')) {
-            let record = Record::new(&topic, PROBE_KEY, b"");
+        if topic.starts_with('$')
+            || topic == pipeline::STREAM
+            || transactions::STREAMS.contains(&topic.as_str())
+        {
+            continue;
+        }
+        for partition in &view.partitions {
+            let record = Record::new(&topic, b"", PROBE_PAYLOAD);
             writer.add_to_partition(PartitionId(partition.id), &record)?;
         }
     }
@@ -85,7 +91,15 @@ async fn probe(store: StoreHandle) -> Result<(), StoreError> {
 
 /// Reports the records of a broker to the oracle. Describes a record that compaction has yet to remove, if any.
 async fn read(ctx: &ClientContext, broker: u64) -> Result<Option<String>, String> {
-    let started_us = ctx.recorder.now_us();
+    read_as_of(ctx, broker, ctx.recorder.now_us()).await
+}
+
+/// Like [`read`], if only the records that were acknowledged before `started_us` must exist.
+pub async fn read_as_of(
+    ctx: &ClientContext,
+    broker: u64,
+    started_us: u64,
+) -> Result<Option<String>, String> {
     let records = request(ctx, broker, read_partitions).await?;
     let superseded = find_superseded(&records);
     ctx.recorder.stream(&StreamEvent::Read { broker: BrokerId(broker), started_us, records });
@@ -111,7 +125,7 @@ async fn read_partitions(store: StoreHandle) -> Result<Vec<StoredRecord>, StoreE
             let (topic, key, payload) = (record.topic, record.key, record.payload);
             let stored = StoredRecord::decode((id, offset), topic, key, payload, record.attributes);
             let name = stored.topic.as_str();
-            if key != PROBE_KEY && (name == COMPACTED || TOPICS.contains(&name)) {
+            if payload != PROBE_PAYLOAD && (name == COMPACTED || TOPICS.contains(&name)) {
                 records.push(stored);
             }
             true

@@ -5,7 +5,7 @@ use aklight_common::BrokerId;
 use aklight_oracle::{StoredRecord, StreamEvent};
 use aklight_protocol::wire::{Command, Reply};
 
-use super::PROBE_KEY;
+use super::PROBE_PAYLOAD;
 use crate::client::ClientContext;
 use crate::client::connection::{Connection, ConnectionLost};
 
@@ -47,7 +47,7 @@ async fn run_session(
         else {
             return Err(ConnectionLost);
         };
-        if *key != *PROBE_KEY {
+        if *payload != *PROBE_PAYLOAD {
             let (position, topic) = ((partition, offset), topic.as_bytes());
             let stored = StoredRecord::decode(position, topic, &key, &payload, attributes.get());
             ctx.recorder.stream(&StreamEvent::Delivered { consumer, broker, stored });

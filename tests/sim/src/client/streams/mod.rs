@@ -14,7 +14,7 @@ use aklight_common::Pattern;
 use aklight_oracle::StreamEvent;
 use aklight_protocol::api::{CleanupPolicy, NewStream, StreamSettings};
 use aklight_store::{StoreError, StoreHandle};
-pub use auditor::audit;
+pub use auditor::{audit, read_as_of};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
@@ -33,8 +33,8 @@ const CONSUMERS: [(&str, &str); 2] = [("all", "s/#"), ("some", "s/+/1")];
 /// The name of the compacted stream, which is also its only topic.
 const COMPACTED: &str = "table";
 
-/// The key of the records with which the audit tests a partition. They are not reported to the oracle.
-const PROBE_KEY: &[u8] = b"probe";
+/// The payload of the records with which the audit tests a partition. They are not reported to the oracle.
+const PROBE_PAYLOAD: &[u8] = b"probe";
 
 /// Creates the compacted stream, and registers the consumers.
 ///

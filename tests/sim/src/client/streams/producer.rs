@@ -89,7 +89,7 @@ impl ProducerState {
             if !self.pending.is_empty() && self.ctx.rng.one_in(2) {
                 break;
             }
-            self.ctx.pause_ms(10, 100).await;
+            self.ctx.throttle_ms(10, 100).await;
         }
         Ok(())
     }

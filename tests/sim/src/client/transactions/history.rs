@@ -91,11 +91,15 @@ impl TransactionHistory {
         }
     }
 
-    /// Checks all records of the input and the output, when every transaction is complete and the input is processed.
-    pub fn check_complete(
+    pub fn outcomes(&self) -> Vec<TransactionOutcome> {
+        self.outcomes.clone()
+    }
+
+    /// Checks that `records` has all or none of each transaction's input and output, and all if it is committed in `outcomes`.
+    pub fn check_atomic(
         &self,
-        input: &[WorkloadRecord],
-        output: &[WorkloadRecord],
+        records: &[WorkloadRecord],
+        outcomes: &[TransactionOutcome],
     ) -> Vec<(Rule, String)> {
         // For each transaction, the number of records that were sent, and of those that are found.
         let mut counts = vec![(0, 0); self.outcomes.len()];
@@ -103,9 +107,8 @@ impl TransactionHistory {
             .iter()
             .filter(|(_, topic)| *topic != CHANGELOG)
             .for_each(|(transaction, _)| counts[*transaction].0 += 1);
-        input
+        records
             .iter()
-            .chain(output)
             .filter_map(|it| self.records.get(it.id as usize))
             .for_each(|(transaction, _)| counts[*transaction].1 += 1);
         let mut violations = Vec::new();
@@ -113,7 +116,8 @@ impl TransactionHistory {
             let broken = [
                 (
                     Rule::NoLostTransactions,
-                    found < sent && self.outcomes[transaction] == TransactionOutcome::Committed,
+                    found < sent
+                        && outcomes.get(transaction) == Some(&TransactionOutcome::Committed),
                 ),
                 (Rule::AtomicTransactions, 0 < found && found < sent),
                 (Rule::NoDuplicates, found > sent),
@@ -121,6 +125,16 @@ impl TransactionHistory {
             let text = || format!("transaction {transaction} has {found} of its {sent} records");
             violations.extend(broken.into_iter().filter(|it| it.1).map(|(rule, _)| (rule, text())));
         }
+        violations
+    }
+
+    /// Checks all records of the input and the output, when every transaction is complete and the input is processed.
+    pub fn check_complete(
+        &self,
+        input: &[WorkloadRecord],
+        output: &[WorkloadRecord],
+    ) -> Vec<(Rule, String)> {
+        let mut violations = self.check_atomic(&[input, output].concat(), &self.outcomes);
         let mut copies: BTreeMap<_, u32> = input.iter().map(|record| (record.id, 0)).collect();
         output.iter().for_each(|record| *copies.entry(record.value).or_insert(1) += 1);
         let wrong = copies.into_iter().find(|(_, count)| *count != 1);

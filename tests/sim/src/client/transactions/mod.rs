@@ -23,10 +23,12 @@ use tokio::runtime::Runtime;
 use super::auditor::set_status;
 use super::streams::{random_broker, request};
 use super::{AuditStatus, ClientContext};
+use crate::host::RETENTION_US;
 
 const INPUT: &str = "input";
 const OUTPUT: &str = "output";
 const CHANGELOG: &str = "changelog";
+pub const STREAMS: [&str; 3] = [INPUT, OUTPUT, CHANGELOG];
 const GROUP: &str = "copiers";
 
 /// The number of partitions of each topic.
@@ -40,8 +42,9 @@ type TopicContents = BTreeMap<(&'static str, i32), Vec<(Offset, WorkloadRecord)>
 /// # Errors
 /// When the cluster is not ready yet. The call can be repeated.
 pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
-    for topic in [INPUT, OUTPUT, CHANGELOG] {
-        let mut settings = StreamSettings::default();
+    for topic in STREAMS {
+        let mut settings =
+            StreamSettings { retention_ms: Some(RETENTION_US / 1000), ..StreamSettings::default() };
         if topic == CHANGELOG {
             // These times are shorter than the interval of retention, so that each of its rounds has work.
             (settings.cleanup, settings.compaction_lag_ms_min, settings.compaction_lag_ms_max) =
@@ -74,14 +77,6 @@ pub fn start(clients: &Runtime, context: impl Fn(&str) -> ClientContext) {
     clients.spawn(read_during_load(context("reader")));
 }
 
-fn report(ctx: &ClientContext, (rule, text): (Rule, String)) {
-    let (mut violations, rule) = (ctx.progress.violations.lock(), rule.as_str());
-    // One cause usually breaks a rule many times.
-    if !violations.iter().any(|it| it.starts_with(rule)) {
-        violations.push(format!("{rule}: at {:.3} s, {text}", ctx.recorder.now_us() as f64 / 1e6));
-    }
-}
-
 fn report_read<'a>(
     ctx: &ClientContext,
     reader: &str,
@@ -89,7 +84,7 @@ fn report_read<'a>(
 ) {
     let history = ctx.progress.transactions.lock();
     if let Err((rule, text)) = records.try_for_each(|record| history.check_read(*record)) {
-        report(ctx, (rule, format!("{reader} gets {text}")));
+        ctx.report(rule, &format!("{reader} gets {text}"));
     }
 }
 
@@ -119,7 +114,7 @@ async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String>
     let read_topics = |store: StoreHandle| async move {
         store.strict_read_barrier(ReadScope::All).await?;
         let mut contents = TopicContents::new();
-        for topic in [INPUT, OUTPUT, CHANGELOG] {
+        for topic in STREAMS {
             let (pattern, partitions) = partitions_of(&store, topic);
             for (number, id) in (0..).zip(partitions) {
                 let (records, filter) =
@@ -187,15 +182,12 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
     }
     request(&kafka.ctx, broker, check_all_complete).await?;
     let contents = read(&kafka.ctx, broker).await?;
-    let records_of = |topic| -> Vec<_> {
-        contents.iter().filter(|it| it.0.0 == topic).flat_map(|it| it.1).map(|it| it.1).collect()
-    };
     let mut violations = kafka
         .ctx
         .progress
         .transactions
         .lock()
-        .check_complete(&records_of(INPUT), &records_of(OUTPUT));
+        .check_complete(&records_of(&contents, INPUT), &records_of(&contents, OUTPUT));
     for (partition, offset) in (0..).zip(offsets) {
         let state = contents[&(CHANGELOG, partition)].last().map_or(0, |(_, record)| record.value);
         if state != offset {
@@ -207,6 +199,27 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
     }
     violations
         .into_iter()
-        .for_each(|(rule, text)| report(&kafka.ctx, (rule, format!("broker {broker}: {text}"))));
+        .for_each(|(rule, text)| kafka.ctx.report(rule, &format!("broker {broker}: {text}")));
+    Ok(())
+}
+
+fn records_of(contents: &TopicContents, topic: &str) -> Vec<WorkloadRecord> {
+    let partitions = contents.iter().filter(|((name, _), _)| *name == topic);
+    partitions.flat_map(|(_, records)| records).map(|(_, record)| *record).collect()
+}
+
+/// Checks a broker that was restored from a backup. `outcomes` are those from before the backup.
+pub(super) async fn check_restored(
+    ctx: &ClientContext,
+    broker: u64,
+    outcomes: &[TransactionOutcome],
+) -> Result<(), String> {
+    request(ctx, broker, check_all_complete).await?;
+    let contents = read(ctx, broker).await?;
+
+    let records = [records_of(&contents, INPUT), records_of(&contents, OUTPUT)].concat();
+    for (rule, text) in ctx.progress.transactions.lock().check_atomic(&records, outcomes) {
+        ctx.report(rule, &format!("the restored broker {broker}: {text}"));
+    }
     Ok(())
 }

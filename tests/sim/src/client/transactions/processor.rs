@@ -71,7 +71,7 @@ async fn run_generation(
                 positions.insert(partition, next);
             }
         }
-        kafka.ctx.pause_ms(50, 300).await;
+        kafka.ctx.throttle_ms(50, 300).await;
     }
 }
 

@@ -176,7 +176,7 @@ pub async fn produce(id: &'static str, ctx: ClientContext) {
             while !kafka.ctx.is_draining()
                 && run_transaction(&mut kafka, &mut producer).await == Ok(true)
             {
-                kafka.ctx.pause_ms(1, 400).await;
+                kafka.ctx.throttle_ms(1, 400).await;
             }
         }
         kafka.ctx.pause_ms(1, 2000).await;

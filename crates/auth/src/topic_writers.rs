@@ -1,0 +1,62 @@
+//! Finds the account to which the data of a topic is charged. Records do not name their writer, so the permissions decide.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use aklight_common::Pattern;
+
+use crate::directory::AccountDirectory;
+use crate::host_scope::HostScope;
+
+/// The topics that one permission allows to write.
+pub(crate) enum WriteScope {
+    Topics(Pattern),
+    HostSeries(HostScope),
+}
+
+impl WriteScope {
+    /// Returns a number that is higher for fewer topics.
+    fn narrowness(&self) -> usize {
+        match self {
+            Self::Topics(pattern) => {
+                2 * pattern.levels().filter(|level| !matches!(*level, "+" | "#")).count()
+            }
+            // Between `metrics/series/JOB/#` and `metrics/series/JOB/INSTANCE`.
+            Self::HostSeries(_) => 7,
+        }
+    }
+
+    fn contains(&self, topic: &str) -> bool {
+        match self {
+            Self::Topics(pattern) => pattern.matches(topic),
+            Self::HostSeries(host) => host.has_series_topic(topic.as_bytes()),
+        }
+    }
+}
+
+/// The permissions to write of all accounts, at one point in time.
+#[derive(Default)]
+pub struct TopicWriters {
+    /// The narrowest first, each with its account.
+    scopes: Vec<(WriteScope, String)>,
+    /// The index in `scopes` for each topic that was looked up.
+    cache: HashMap<String, Option<usize>>,
+}
+
+impl TopicWriters {
+    pub(crate) fn new(directory: &AccountDirectory) -> Self {
+        let mut scopes = Vec::new();
+        for account in directory.accounts() {
+            scopes.extend(account.acl().write_scopes().map(|scope| (scope, account.name.clone())));
+        }
+        scopes.sort_by_key(|(scope, _)| Reverse(scope.narrowness()));
+        Self { scopes, cache: HashMap::new() }
+    }
+
+    /// Returns the account with the narrowest permission to write a topic, or the first by name of several.
+    pub fn narrowest(&mut self, topic: &str) -> Option<&str> {
+        let search = || self.scopes.iter().position(|(scope, _)| scope.contains(topic));
+        let index = *self.cache.entry(topic.to_owned()).or_insert_with(search);
+        Some(&self.scopes[index?].1)
+    }
+}

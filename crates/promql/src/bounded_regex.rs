@@ -1,0 +1,224 @@
+//! The regular expressions of clients, in the syntax of Go (<https://pkg.go.dev/regexp/syntax>).
+//!
+//! Neither a compilation nor a search can be interrupted. So each has a limit on its size, and the [`Budget`] is checked
+//! between them.
+
+use aklight_common::budget::{Budget, BudgetError, DEPTH_MAX};
+use regex::{Captures, Regex, RegexBuilder};
+
+/// The maximum length of an expression in bytes. The parser takes a few hundred bytes of memory for each.
+const TEXT_BYTES_MAX: usize = 64 << 10;
+
+/// The limits on the compiled size that are tried in turn, in bytes. The library does not report the size.
+const SIZE_LIMITS: [usize; 3] = [16 << 10, 128 << 10, 2 << 20];
+
+/// An expression takes up to this many times its compiled size: an automaton and a cache for each direction.
+const COPIES: usize = 6;
+
+/// The maximum product of the compiled size and the length of a searched text, to which the time of the slowest search is
+/// proportional. It allows the largest expression for the longest stored label.
+const MATCH_COST_MAX: u64 = (2 << 20) * 4096;
+
+/// The maximum number of capture groups. A search stores the position of every group for every state.
+const GROUPS_MAX: usize = 16;
+
+/// The maximum number of character classes if case is ignored. Folding the case of one can take milliseconds.
+const FOLDED_CLASSES_MAX: usize = 100;
+
+/// What folding one class is charged, so that it also ends under a budget without a deadline.
+const FOLDED_CLASS_BYTES: usize = 128 << 10;
+
+/// Why a regular expression cannot be compiled.
+#[derive(Debug, thiserror::Error)]
+pub enum RegexError {
+    /// The syntax is wrong.
+    #[error("the regular expression is not valid: {0}")]
+    Syntax(String),
+    /// The expression exceeds a limit on its size.
+    #[error("the regular expression is too large: shorten it, or lower its counts of repetitions")]
+    TooLarge,
+    /// The expression has too many capture groups.
+    #[error("a regular expression must have at most {GROUPS_MAX} groups: write (?:…)")]
+    TooManyGroups,
+    /// The budget is exhausted.
+    #[error("the regular expression cannot be compiled: {0}")]
+    Budget(#[from] BudgetError),
+}
+
+/// A compiled regular expression, and the budget that its searches use.
+#[derive(Debug, Clone)]
+pub struct BoundedRegex {
+    regex: Regex,
+    size_bytes: usize,
+    budget: Budget,
+}
+
+impl BoundedRegex {
+    /// Compiles an expression that may match anywhere in a text.
+    ///
+    /// # Errors
+    /// If it is not valid or too large, or the budget is exhausted.
+    pub fn new(text: &str, budget: &Budget) -> Result<Self, RegexError> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(RegexError::TooLarge);
+        }
+        let text = with_ascii_classes(text);
+        let folded_classes = folded_classes(&text);
+        if folded_classes > FOLDED_CLASSES_MAX {
+            return Err(RegexError::TooLarge);
+        }
+
+        for size_bytes in SIZE_LIMITS {
+            budget
+                .charge(COPIES * size_bytes + text.len() + folded_classes * FOLDED_CLASS_BYTES)?;
+            let built = RegexBuilder::new(&text)
+                .size_limit(size_bytes)
+                .dfa_size_limit(2 * size_bytes)
+                .nest_limit(DEPTH_MAX as u32)
+                .build();
+            match built {
+                Ok(regex) if regex.captures_len() > GROUPS_MAX + 1 => {
+                    return Err(RegexError::TooManyGroups);
+                }
+                Ok(regex) => {
+                    budget.charge(regex.captures_len() * size_bytes)?;
+                    return Ok(Self { regex, size_bytes, budget: budget.clone() });
+                }
+                Err(regex::Error::CompiledTooBig(_)) => {}
+                Err(error) => {
+                    // The lines before the reason quote the expression as it was rewritten.
+                    let message = error.to_string();
+                    let reason = message.rsplit("error: ").next().unwrap_or_default();
+                    return Err(RegexError::Syntax(reason.to_owned()));
+                }
+            }
+        }
+        Err(RegexError::TooLarge)
+    }
+
+    /// Compiles an expression that must match a whole text.
+    pub(crate) fn anchored(text: &str, budget: &Budget) -> Result<Self, RegexError> {
+        Self::new(&format!("^(?s:{text})$"), budget)
+    }
+
+    fn check_search(&self, text: &str, groups: usize) -> Result<(), BudgetError> {
+        if (self.size_bytes * groups) as u64 * text.len() as u64 > MATCH_COST_MAX {
+            return Err(self.budget.fail(BudgetError::MatchCost));
+        }
+        self.budget.check()
+    }
+
+    /// Whether the expression matches.
+    ///
+    /// # Errors
+    /// If the budget is exhausted. A text that is too long for this expression exhausts it.
+    pub fn is_match(&self, text: &str) -> Result<bool, BudgetError> {
+        self.check_search(text, 1)?;
+        Ok(self.regex.is_match(text))
+    }
+
+    pub(crate) fn captures<'a>(&self, text: &'a str) -> Result<Option<Captures<'a>>, BudgetError> {
+        self.check_search(text, self.regex.captures_len())?;
+        Ok(self.regex.captures(text))
+    }
+
+    /// Replaces all matches. `replacement` may refer to groups, as in `$1`. The result is charged to `output`.
+    ///
+    /// # Errors
+    /// If one of the budgets is exhausted.
+    pub fn replace_all(
+        &self,
+        text: &str,
+        replacement: &str,
+        output: &Budget,
+    ) -> Result<String, BudgetError> {
+        self.check_search(text, self.regex.captures_len())?;
+        let references = replacement.matches('$').count();
+
+        let mut result = String::new();
+        let mut copied = 0;
+        for captures in self.regex.captures_iter(text) {
+            let whole = captures.get_match();
+            output.charge(replacement.len() + references * whole.len())?;
+            result += &text[copied..whole.start()];
+            captures.expand(replacement, &mut result);
+            copied = whole.end();
+        }
+        Ok(result + &text[copied..])
+    }
+}
+
+/// Spells out `\d`, `\s`, `\w` and `\b`. They cover only ASCII in Go, and all of Unicode in the library.
+fn with_ascii_classes(text: &str) -> String {
+    let mut result = String::with_capacity(text.len());
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        if character != '\\' {
+            result.push(character);
+            continue;
+        }
+        match characters.next() {
+            Some('d') => result += "[0-9]",
+            Some('D') => result += "[^0-9]",
+            Some('s') => result += r"[\t\n\f\r\x20]",
+            Some('S') => result += r"[^\t\n\f\r\x20]",
+            Some('w') => result += "[0-9A-Za-z_]",
+            Some('W') => result += "[^0-9A-Za-z_]",
+            Some('b') => result += r"(?-u:\b)",
+            Some('B') => result += r"(?-u:\B)",
+            // The library would read these as the boundaries of a word.
+            Some(literal @ ('<' | '>')) => result.push(literal),
+            escaped => {
+                result.push('\\');
+                result.extend(escaped);
+            }
+        }
+    }
+    result
+}
+
+/// Returns an upper bound for the number of classes whose case is folded. Both operands of a set operation are.
+fn folded_classes(text: &str) -> usize {
+    if !may_ignore_case(text) {
+        return 0;
+    }
+    let count =
+        |signs: [&str; 3]| signs.iter().map(|sign| text.matches(sign).count()).sum::<usize>();
+    count(["[", r"\p", r"\P"]) + 2 * count(["&&", "--", "~~"])
+}
+
+fn may_ignore_case(text: &str) -> bool {
+    text.split('?').skip(1).any(|rest| {
+        let flags = rest.split([':', ')']).next().unwrap_or_default();
+        flags.contains('i') && flags.chars().all(|flag| "imsRUux-".contains(flag))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn classes_cover_only_ascii_as_in_go() {
+        for (pattern, text, expected) in [
+            (r"\d\w\s", "1a ", true),
+            (r"\d", "٣", false),
+            (r"[^\w.]", "é", true),
+            (r"\\d", r"\d", true),
+            (r"a\b.", "aé", true),
+            ("(?i)é", "É", true),
+        ] {
+            let regex = BoundedRegex::anchored(pattern, &Budget::unlimited()).expect(pattern);
+            assert_eq!(regex.is_match(text), Ok(expected), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn an_expression_that_is_slow_to_compile_or_to_run_is_refused() {
+        let folded = "(?i)".to_owned() + &"[ -\u{10ffff}]".repeat(5000);
+        for pattern in [".*".repeat(15_000), "(a{999}){999}".to_owned(), folded] {
+            let result = BoundedRegex::new(&pattern, &Budget::unlimited());
+            assert!(matches!(result, Err(RegexError::TooLarge)), "{pattern:.20}");
+        }
+    }
+}

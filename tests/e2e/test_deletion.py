@@ -1,0 +1,195 @@
+"""Data is deleted only for a committed reason, and lost data is reported as lost. See docs/internals/deletion.md."""
+
+import os
+import re
+import shutil
+import threading
+
+import pytest
+
+from support import Cluster, Processes, kafka_clients, run, wait_for
+
+
+def tiering_flags(directory):
+    (directory / "objects").mkdir(exist_ok=True)
+    return [f"--object-store={directory}/objects", "--local-retention-size=1MiB", "--self-scrape-interval=0"]
+
+
+def objects(directory):
+    return set(directory.glob("objects/*/*/*.base"))
+
+
+def write_until_uploaded(broker, count=30):
+    """Writes 3 MB to the topic `logs`, and waits until the broker has replaced more of its log by objects."""
+
+    def remote_bytes():
+        return broker.http("/streams/logs").json()["partitions"][0]["remote_bytes"]
+
+    before = remote_bytes()
+    with broker.connect() as connection:
+        for _ in range(count):
+            assert connection.request(f"PRODUCE|logs||{os.urandom(50_000).hex()}").startswith("ACK")
+    wait_for(lambda: remote_bytes() > before + 1_000_000)
+
+
+@pytest.fixture
+def other_processes(tmp_path):
+    """The processes of a second cluster."""
+    (tmp_path / "other").mkdir()
+    with Processes(tmp_path / "other") as processes:
+        yield processes
+
+
+@pytest.fixture
+def tiered(start_cluster, tmp_path):
+    """A single broker whose stream `logs` has 30 records, mostly in objects, and the directory of its partition."""
+    cluster = start_cluster(1, *tiering_flags(tmp_path), auth=True)
+    [partition] = cluster.add_stream("logs", "logs")
+    write_until_uploaded(cluster[1])
+    return cluster[1], cluster[1].data_dir / f"partition_{partition['id']}.log"
+
+
+def test_a_replica_that_keeps_less_deletes_no_object_and_is_not_backed_up(
+    processes, other_processes, aklight, tmp_path
+):
+    cluster = Cluster(processes, aklight, 3, *tiering_flags(tmp_path), auth=True).start()
+    [partition] = cluster.add_stream("logs", "logs")
+    write_until_uploaded(cluster[1])
+    uploaded = objects(tmp_path)
+
+    short = cluster[partition["replicas"][0]]
+    short.stop()
+    short.start("--retention=1s")
+    cluster.wait_until_ready()
+    wait_for(lambda: short.leader(partition["id"]) == short.id, 90)
+    wait_for(lambda: short.request("FETCH|logs|0").startswith("ERR|offset_out_of_range"), 90)
+
+    backup = tmp_path / "backup"
+    run(aklight, "backup", "--cluster", backup, f"--http=127.0.0.1:{short.http_port}", f"--key={cluster.key}")
+    copy = Cluster(other_processes, aklight, auth=True)
+    run(aklight, "restore", backup, f"--dir={copy[1].data_dir}", "--node-id=1")
+    assert len(copy.start()[1].records("logs")) == 30
+    assert uploaded <= objects(tmp_path)
+
+
+def test_a_restored_copy_deletes_no_object_of_the_original(tiered, other_processes, aklight, tmp_path):
+    original, _ = tiered
+    run(aklight, "backup", tmp_path / "backup", f"--dir={original.data_dir}")
+    write_until_uploaded(original)
+    uploaded = objects(tmp_path)
+
+    copy = Cluster(other_processes, aklight, 1, *tiering_flags(tmp_path), auth=True)
+    run(aklight, "restore", tmp_path / "backup", f"--dir={copy[1].data_dir}")
+    write_until_uploaded(copy.start()[1])
+    copy[1].http("/streams/logs", method="DELETE")
+    # This upload follows the round in which the objects of the deleted stream would be deleted.
+    copy.add_stream("logs", "logs")
+    write_until_uploaded(copy[1])
+
+    assert uploaded <= objects(tmp_path)
+    assert len(original.records("logs")) == 60
+
+
+def test_a_missing_partition_is_not_replaced_by_an_empty_one(tiered, tmp_path):
+    broker, directory = tiered
+    broker.stop()
+    uploaded = objects(tmp_path)
+    shutil.rmtree(directory)
+    broker.start()
+    assert broker.process.wait(timeout=20) != 0
+    assert f"{directory}.lost" in broker.process.output()
+
+    directory.with_suffix(".log.lost").touch()
+    for _ in range(2):
+        broker.cluster.start()
+        assert int(broker.request("PRODUCE|logs||new").split("|")[2]) >= 30
+        assert "no other replica" in broker.request("FETCH|logs|0")
+        write_until_uploaded(broker)
+        broker.stop()
+    assert uploaded <= objects(tmp_path)
+
+
+def test_a_corrupt_index_is_downloaded_again(tiered):
+    broker, directory = tiered
+    for corrupt in (lambda path: path.write_bytes(path.read_bytes()[::-1]), lambda path: path.unlink()):
+        broker.stop()
+        corrupt(min(directory.glob("*.base")))
+        broker.cluster.start()
+        wait_for(lambda: not broker.request("FETCH|logs|0").startswith("ERR|unavailable"))
+        assert broker.request("FETCH|logs|0").startswith("MESSAGE")
+        assert len(broker.records("logs")) == 30
+
+
+def test_a_lost_marker_is_not_an_abort(start_cluster):
+    cluster = start_cluster(1, auth=True, kafka=True)
+    broker = cluster[1]
+    [partition] = cluster.add_stream("credit", "credit")
+    producer = kafka_clients.transactional_producer(cluster, "bank")
+    for number in range(5):
+        kafka_clients.begin(producer, "credit", str(number)).commit_transaction()
+    wait_for(lambda: len(broker.records("credit")) == 5)
+    broker.kill()
+
+    segment = min(broker.data_dir.glob(f"partition_{partition['id']}.log/0*.log"))
+    content = bytearray(segment.read_bytes())
+    commits = list(re.finditer(rb'"committed":\[\d+', content))
+    third = list(dict.fromkeys(commit[0] for commit in commits))[2]
+    for commit in [commit for commit in commits if commit[0] == third]:
+        content[commit.start()] ^= 1
+    segment.write_bytes(content)
+
+    cluster.start()
+    assert "outcome of a transaction" in broker.request(f"FETCH|credit|2|{partition['id']}|10|0")
+    assert broker.listing(f"FETCH|credit|0|{partition['id']}|10|0")[-1] == f"END|2|{partition['id']}:2"
+    assert broker.listing(f"FETCH|credit|3|{partition['id']}|10|0")[-1].startswith("END|2|")
+
+
+def fail_one(connection, queue):
+    """Receives a message and returns it as failed. Returns whether there was one."""
+    *tasks, _ = connection.listing(f"RECEIVE|{queue}|1|0|1000")
+    for task in tasks:
+        connection.request(f"RETURN|{queue}|{task.split('|')[2]}|0|failed")
+    return bool(tasks)
+
+
+@pytest.mark.parametrize("source", ["cluster", "directory"])
+def test_a_backup_has_each_message_that_is_moving_between_queues(
+    start_cluster, other_processes, aklight, tmp_path, source
+):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    # Each queue has its dead letters in the other partition.
+    routes = {"a": "b", "d": "c"}
+    count = 300
+    with broker.connect() as connection:
+        for queue, dead in routes.items():
+            cluster.admin("queue", "create", queue, "--attempts=1")
+            broker.http(f"/messages/queues/{queue}", json={"dead_letter_queue": dead}, method="PATCH")
+            connection.send(*(f"PRODUCE|$queue/{queue}||{number}" for number in range(count)))
+            assert all(connection.receive().startswith("ACK") for _ in range(count))
+
+    def fail_all(broker, queue):
+        with broker.connect() as connection:
+            while fail_one(connection, queue):
+                pass
+
+    workers = [threading.Thread(target=fail_all, args=(broker, queue)) for queue in routes]
+    for worker in workers:
+        worker.start()
+    wait_for(lambda: broker.records("$queue/b"))
+    copy = Cluster(other_processes, aklight, auth=True)
+    if source == "cluster":
+        cluster.admin("backup", "--cluster", tmp_path / "backup")
+        run(aklight, "restore", tmp_path / "backup", f"--dir={copy[1].data_dir}", "--node-id=1")
+    else:
+        run(aklight, "backup", tmp_path / "backup", f"--dir={broker.data_dir}")
+        run(aklight, "restore", tmp_path / "backup", f"--dir={copy[1].data_dir}")
+    for worker in workers:
+        worker.join()
+
+    restored = copy.start()[1]
+    for queue, dead in routes.items():
+        fail_all(restored, queue)
+        wait_for(
+            lambda: sorted(int(record.payload) for record in restored.records(f"$queue/{dead}")) == [*range(count)]
+        )
