@@ -700,3 +700,20 @@ def test_four_clients_get_their_own_results_while_processes_are_killed(programs,
     seconds = max(20, scaled(20))
     flags = ["--jobs", f"--jobs-program={jobs_program}", f"--duration={seconds}s", f"--dir={tmp_path}/chaos"]
     print(*run(programs / "aklight-chaos", *flags, timeout=seconds + 600).splitlines()[-3:], sep="\n")
+
+
+def test_a_glob_does_not_follow_a_link_out_of_the_directory_of_the_server(jobs, tmp_path):
+    (tmp_path / "outside.csv").write_text("a\nsecret\n")
+    (jobs.directory / "links").mkdir()
+    (jobs.directory / "links/x.csv").symlink_to(tmp_path / "outside.csv")
+    jobs.run_only("server1")
+    assert "outside the directory" in jobs.sql("select * from 'links/*.csv'", fails=True)
+
+
+def test_a_server_that_may_not_store_results_refuses_to_start(processes, aklight, jobs_program):
+    jobs = JobsDeployment(processes, aklight, jobs_program, auth=True)
+    key = jobs.cluster.key_with("server", "read #", "write #", "read $jobs/#", "producer jobs.*")
+    jobs.start("server1", f"--key={key}")
+    server = jobs.running["server1"]
+    assert server.wait(timeout=30) != 0
+    assert "write $jobs/#" in server.output()

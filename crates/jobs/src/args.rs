@@ -38,7 +38,7 @@ pub struct ServerArgs {
     pub shared: SharedArgs,
     /// The directory in which jobs may read and write files; workers must have it at the same path [default: none]
     #[arg(long, env = "AKLIGHT_FILES", value_name = "DIR", value_parser = existing_dir)]
-    files: Option<PathBuf>,
+    pub files: Option<PathBuf>,
     /// Accept workers at this address, as in 10.0.0.5:7060
     #[arg(long, env = "AKLIGHT_JOBS_LISTEN", value_name = "ADDRESS:PORT")]
     pub listen: Option<SocketAddr>,

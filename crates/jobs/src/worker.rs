@@ -140,8 +140,12 @@ async fn executor_config(
         None => (port_reservation::reserve(0)?.port(), port_reservation::reserve(0)?.port()),
     };
     let (pool, spills) = (ConnectionPool::new(args.shared.config()), dir.join("spills"));
+    let files =
+        identity.files.clone().map_or(engine::FileAccess::Denied, engine::FileAccess::Within);
     let runtime = move |_: &_| {
-        engine::runtime(pool.clone(), Arc::default()).with_temp_file_path(&spills).build_arc()
+        engine::runtime(pool.clone(), files.clone(), Arc::default())
+            .with_temp_file_path(&spills)
+            .build_arc()
     };
     let tls = identity.client_override();
     let session = move || {

@@ -6,6 +6,7 @@
 //! [`inference`] corrects the inferred types of files.
 
 pub mod catalog;
+mod confined_files;
 mod dialect;
 mod inference;
 mod limits;
@@ -92,8 +93,12 @@ pub enum ExecutionTarget {
 }
 
 /// Returns a builder for a DataFusion runtime that can access the log, S3 and local files.
-pub fn runtime(pool: ConnectionPool, progress: Arc<RunProgress>) -> RuntimeEnvBuilder {
-    let stores = stores::StoreRegistry(Arc::new(LogStore { pool, progress }));
+pub fn runtime(
+    pool: ConnectionPool,
+    files: FileAccess,
+    progress: Arc<RunProgress>,
+) -> RuntimeEnvBuilder {
+    let stores = stores::StoreRegistry { log: Arc::new(LogStore { pool, progress }), files };
     RuntimeEnvBuilder::new().with_object_store_registry(Arc::new(stores))
 }
 
@@ -120,8 +125,8 @@ impl Engine {
     /// Creates the session of a run. Each session has its own runtime, because a runtime caches file listings.
     pub fn session(&self, input: &RunContext<'_>, target: ExecutionTarget) -> Result<Session> {
         let pool = &self.journal.pool;
-        let runtime =
-            runtime(pool.clone(), input.progress.clone()).with_memory_pool(self.memory.clone());
+        let runtime = runtime(pool.clone(), self.files.clone(), input.progress.clone())
+            .with_memory_pool(self.memory.clone());
         let state = SessionStateBuilder::new()
             .with_default_features()
             .with_runtime_env(runtime.build_arc()?);

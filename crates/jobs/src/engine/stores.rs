@@ -13,6 +13,7 @@ use object_store::local::LocalFileSystem;
 use parking_lot::Mutex;
 use url::Url;
 
+use super::confined_files::ConfinedFiles;
 use crate::log::LogStore;
 
 /// The clients of the S3 buckets used so far. They are cached, so that their connections and credentials are reused.
@@ -21,7 +22,10 @@ static BUCKETS: LazyLock<Mutex<HashMap<String, Arc<dyn ObjectStore>>>> =
 
 /// Finds the object store of a URL.
 #[derive(Debug)]
-pub struct StoreRegistry(pub Arc<LogStore>);
+pub struct StoreRegistry {
+    pub log: Arc<LogStore>,
+    pub files: FileAccess,
+}
 
 impl ObjectStoreRegistry for StoreRegistry {
     fn register_store(&self, _: &Url, _: Arc<dyn ObjectStore>) -> Option<Arc<dyn ObjectStore>> {
@@ -30,8 +34,14 @@ impl ObjectStoreRegistry for StoreRegistry {
 
     fn get_store(&self, url: &Url) -> datafusion::error::Result<Arc<dyn ObjectStore>> {
         match (url.scheme(), url.host_str()) {
-            ("aklight", _) => Ok(self.0.clone()),
-            ("file", _) => Ok(Arc::new(LocalFileSystem::new())),
+            ("aklight", _) => Ok(self.log.clone()),
+            ("file", _) => match &self.files {
+                FileAccess::All(_) => Ok(Arc::new(LocalFileSystem::new())),
+                FileAccess::Within(root) => Ok(Arc::new(ConfinedFiles::new(resolve_path(root)))),
+                FileAccess::Denied => {
+                    exec_err!("the jobs server uses no local files: start it with --files DIR")
+                }
+            },
             ("s3", Some(name)) => Ok(bucket_client(name)?),
             _ => {
                 exec_err!("{url} is not a path, and does not begin with s3://BUCKET or aklight:///")
@@ -116,7 +126,7 @@ impl FileAccess {
 }
 
 /// Returns a path without `..` and without symbolic links. Its last components need not exist.
-fn resolve_path(path: &Path) -> PathBuf {
+pub(super) fn resolve_path(path: &Path) -> PathBuf {
     path.components().fold(PathBuf::from("/"), |mut resolved, part| {
         match part {
             Component::ParentDir => drop(resolved.pop()),

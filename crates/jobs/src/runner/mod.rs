@@ -402,7 +402,12 @@ impl JobRunner {
                     !url.is_collection(),
                     "into must name a file, and {location} is a directory"
                 );
-                let runtime = engine::runtime(journal.pool.clone(), Arc::default()).build()?;
+                let runtime = engine::runtime(
+                    journal.pool.clone(),
+                    self.engine.files.clone(),
+                    Arc::default(),
+                )
+                .build()?;
                 let store = runtime.object_store(&url)?;
                 store
                     .put(url.prefix(), journal.read_staged(&self.job, &commit.output).await?.into())

@@ -67,6 +67,23 @@ impl ServerActivity {
     }
 }
 
+/// Waits for a broker, and checks that the server's key may store results. Without that it could not even report an error.
+async fn check_permissions(pool: &ConnectionPool) -> Result<()> {
+    // No account has this name, so only a permission for all accounts' topics covers it.
+    let topic = format!("{}/~server", aklight_protocol::jobs::PRIVATE);
+    let pattern = aklight_common::Pattern::new(&topic)?;
+    loop {
+        match pool.produce(&topic, b"", b"").await.and(pool.last(&pattern).await) {
+            Err(error) if error.code() == Some(aklight_protocol::wire::ErrorCode::Forbidden) => {
+                return Err(error).context("the key of the jobs server needs the permissions 'read $jobs/#' and 'write $jobs/#'");
+            }
+            Err(error) => tracing::warn!(%error, "cannot serve jobs: trying again"),
+            Ok(_) => return Ok(()),
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
 /// Serves until the process receives a shutdown signal. Jobs are computed on the runtime `compute`.
 pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     let pool = ConnectionPool::new(args.shared.config());
@@ -75,9 +92,14 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     if let Some(address) = args.listen {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
-        let scheduler =
-            Scheduler::start(listener, args.advertised(address), instance.clone(), args.balance)
-                .await?;
+        let scheduler = Scheduler::start(
+            listener,
+            args.advertised(address),
+            instance.clone(),
+            args.balance,
+            args.files.clone(),
+        )
+        .await?;
         engine.scheduler = Some(Arc::new(scheduler));
     }
     let (run_permits, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
@@ -89,6 +111,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     };
     tracing::info!(name = lease_manager.name, "jobs server started; waiting for the lease");
     let terms = async {
+        check_permissions(&engine.journal.pool).await?;
         let (mut is_new, mut last_error) = (true, String::new());
         loop {
             match serve_term(&lease_manager, &engine, compute, &mut is_new).await {
@@ -114,7 +137,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     };
     tokio::select! {
         result = shutdown_signal() => result?,
-        () = terms => {}
+        result = terms => return result,
     }
     // A failure is ignored: if no broker responds, the lease simply expires.
     let _ = timeout(Duration::from_secs(2), lease_manager.release()).await;

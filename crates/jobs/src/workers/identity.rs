@@ -4,6 +4,7 @@
 //! present that certificate, and accept no other. So whoever may read the topic may be a worker, and a worker, which runs
 //! users' programs, never has the cluster's secret.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,13 +39,15 @@ pub struct WorkerIdentity {
     key: String,
     /// The secret with which every task begins. See [`Self::forward`].
     pub task_token: [u8; 16],
+    /// The directory in which tasks may use files, if there is one.
+    pub files: Option<PathBuf>,
 }
 
 impl WorkerIdentity {
     pub fn generate(instance: String, scheduler: String) -> Result<Self> {
         let pair = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()])?;
         let (certificate, key) = (pair.cert.pem(), pair.signing_key.serialize_pem());
-        Ok(Self { instance, scheduler, certificate, key, task_token: rand::random() })
+        Ok(Self { instance, scheduler, certificate, key, task_token: rand::random(), files: None })
     }
 
     /// Returns the function that makes a client of Ballista use TLS.

@@ -4,6 +4,7 @@
 //! returns rows twice. So a plan is aborted at the first sign of a failure, and the whole run is retried.
 
 use std::collections::HashSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,9 +74,11 @@ impl Scheduler {
         host: String,
         instance: String,
         balance: BalancePolicy,
+        files: Option<PathBuf>,
     ) -> Result<Self> {
         let port = listener.local_addr()?.port();
-        let identity = WorkerIdentity::generate(instance, format!("{host}:{port}"))?;
+        let mut identity = WorkerIdentity::generate(instance, format!("{host}:{port}"))?;
+        identity.files = files;
         let mut config = SchedulerConfig {
             external_host: host,
             bind_port: port,
