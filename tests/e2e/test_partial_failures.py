@@ -19,7 +19,8 @@ class TestOfflinePartition:
     """Broker 3 is dead. It had the only replicas of parts of the streams `scratch` and `extra`."""
 
     @pytest.fixture(scope="class")
-    def cluster(self, module_processes, aklight):
+    @classmethod
+    def cluster(cls, module_processes, aklight):
         cluster = Cluster(module_processes, aklight, 3, "--self-scrape-interval=0", auth=True, mqtt=True).start()
         for name in ("scratch", "scratch2", "scratch3"):
             [partition] = cluster.add_stream(name, name, replicas=1)

@@ -93,7 +93,7 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
     gauge = lambda: re.search(r"(?m)^aklight_under_replicated_partitions\S* (\d+)", cluster[1].http("/metrics").text)[1]  # noqa: E731
     assert gauge() != "0"
     assert cluster[1].listing("TOPICS|one/#")[-1].startswith("ERR|unavailable")
-    assert "partition" in cluster[1].request("REGISTER_CONSUMER|new|persistent")
+    assert cluster[1].request("REGISTER_CONSUMER|new|persistent").startswith("OK|")
     assert cluster[1].http("/api/last?match=one/%23", check=False).status == 503
     assert query(cluster[1]) == query(cluster[4])
     for command in ("remove", "decommission"):

@@ -170,7 +170,8 @@ def test_an_application_cannot_change_what_the_built_in_rules_read(cluster, akli
 @pytest.mark.xdist_group("acknowledged_samples")
 class TestAcknowledgedSamples:
     @pytest.fixture(scope="class")
-    def broker(self, module_processes, aklight):
+    @classmethod
+    def broker(cls, module_processes, aklight):
         return Cluster(module_processes, aklight, 1, "--self-scrape-interval=1s", auth=True).start()[1]
 
     def test_a_second_value_for_a_time_is_refused(self, broker):

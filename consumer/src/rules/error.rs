@@ -4,7 +4,10 @@ use std::path::Path;
 
 use aklight_app::settings::nearest;
 
-/// All errors of a rules file, one `file:line:column: text` per line, in the order of the file. There is at least one.
+/// A file of another format has an error at nearly every character.
+const LISTED_ERRORS_MAX: usize = 100;
+
+/// The errors of a rules file, one `file:line:column: text` per line, in the order of the file. There is at least one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RuleErrors(String);
@@ -13,12 +16,15 @@ pub struct RuleErrors(String);
 #[derive(Debug)]
 pub(super) struct ErrorCollector<'a> {
     input: &'a str,
+    /// The position of each newline.
+    line_ends: Vec<usize>,
     errors: Vec<(usize, String)>,
 }
 
 impl<'a> ErrorCollector<'a> {
     pub(super) fn new(input: &'a str) -> Self {
-        Self { input, errors: Vec::new() }
+        let line_ends = input.match_indices('\n').map(|(position, _)| position).collect();
+        Self { input, line_ends, errors: Vec::new() }
     }
 
     /// Adds an error at a byte position of the input.
@@ -28,7 +34,7 @@ impl<'a> ErrorCollector<'a> {
 
     /// Returns the line number of a byte position of the input, from 1.
     pub(super) fn line(&self, position: usize) -> usize {
-        self.before(position).matches('\n').count() + 1
+        self.line_ends.partition_point(|end| *end < position) + 1
     }
 
     /// Returns `value` if the rules file has no errors. Otherwise returns the errors as an error.
@@ -42,7 +48,11 @@ impl<'a> ErrorCollector<'a> {
                 self.before(*position).chars().rev().take_while(|c| *c != '\n').count() + 1;
             format!("{}:{}:{column}: {text}", file.display(), self.line(*position))
         };
-        Err(RuleErrors(self.errors.iter().map(describe).collect::<Vec<_>>().join("\n")))
+        let mut lines: Vec<_> = self.errors.iter().take(LISTED_ERRORS_MAX).map(describe).collect();
+        if self.errors.len() > lines.len() {
+            lines.push(format!("and {} more errors", self.errors.len() - lines.len()));
+        }
+        Err(RuleErrors(lines.join("\n")))
     }
 
     fn before(&self, position: usize) -> &'a str {

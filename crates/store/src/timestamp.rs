@@ -19,6 +19,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use aklight_common::clock::SharedClock;
+use parking_lot::Mutex;
 
 /// The maximum number of microseconds that an accepted timestamp may be ahead of the broker's own time. Clocks that are
 /// not synchronized differ by minutes; a larger difference means that a clock was set wrong.
@@ -28,6 +29,16 @@ pub const CLOCK_SKEW_US_MAX: u64 = 10 * 60 * 1_000_000;
 /// clocks of other brokers.
 const NO_CORRECTION: i64 = i64::MIN;
 
+/// After a start or a jump, the time must pass evenly for this long until [`TimestampGenerator::is_steady`] holds.
+const STEADY_US_MIN: u64 = 3600 * 1_000_000;
+
+/// The time and the monotonic time at one moment, in microseconds.
+#[derive(Clone, Copy)]
+struct ClockPair {
+    time_us: u64,
+    monotonic_us: u64,
+}
+
 /// Generates strictly increasing timestamps.
 pub struct TimestampGenerator {
     clock: SharedClock,
@@ -35,11 +46,20 @@ pub struct TimestampGenerator {
     /// The value to add to this host's monotonic clock to get the time that the brokers agree on, in microseconds. It
     /// is [`NO_CORRECTION`] if this host's own clock is used unchanged.
     cluster_offset_us: AtomicI64,
+    /// The start, or the moment at which the last jump was noticed.
+    steady_since: Mutex<ClockPair>,
 }
 
 impl TimestampGenerator {
     pub fn new(clock: SharedClock) -> Self {
-        Self { clock, last_us: AtomicU64::new(0), cluster_offset_us: AtomicI64::new(NO_CORRECTION) }
+        let steady_since =
+            Mutex::new(ClockPair { time_us: clock.wall_us(), monotonic_us: clock.monotonic_us() });
+        Self {
+            clock,
+            steady_since,
+            last_us: AtomicU64::new(0),
+            cluster_offset_us: AtomicI64::new(NO_CORRECTION),
+        }
     }
 
     /// Returns the host's clock.
@@ -70,6 +90,18 @@ impl TimestampGenerator {
             let _ = self.last_us.compare_exchange(last_us, now_us, success, failure);
         }
         now_us
+    }
+
+    /// Whether the time has not jumped for an hour. Until then, it is no reason to delete what seems to have expired.
+    pub fn is_steady(&self) -> bool {
+        let mut since = self.steady_since.lock();
+        let now = ClockPair { time_us: self.now_us(), monotonic_us: self.clock.monotonic_us() };
+        let elapsed_us = now.monotonic_us - since.monotonic_us;
+        if now.time_us.abs_diff(since.time_us + elapsed_us) > CLOCK_SKEW_US_MAX {
+            *since = now;
+            return false;
+        }
+        elapsed_us >= STEADY_US_MIN
     }
 
     /// Returns the next timestamp. It is `now_us`, unless a later time is needed to keep the timestamps increasing.
@@ -144,6 +176,18 @@ mod tests {
         timestamps.observe(900);
         timestamps.observe(700);
         assert_eq!((timestamps.next_us(500), timestamps.next_us(903)), (901, 903));
+    }
+
+    #[test]
+    fn the_time_is_steady_an_hour_after_the_start_or_a_jump() {
+        let clock = ManualClock::at(DAY_US);
+        let timestamps = TimestampGenerator::new(clock.clone());
+        for _ in 0..2 {
+            assert!(!timestamps.is_steady());
+            clock.advance_us(STEADY_US_MIN);
+            assert!(timestamps.is_steady());
+            timestamps.sync_with_peers(&[(500 * DAY_US, 0); 2]);
+        }
     }
 
     #[test]

@@ -271,6 +271,7 @@ async fn expire_ids(store: &Store) -> Result<(), StoreError> {
             .metadata
             .state()
             .transactions(|table| table.expired("", before_ms).next().is_some())
+        && store.timestamps.is_steady()
     {
         change_transactions(store, TransactionChange::Expire { prefix: String::new(), before_ms })
             .await?;

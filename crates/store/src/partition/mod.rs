@@ -345,6 +345,11 @@ impl Partition {
         self.applied_state.timestamps.now_us()
     }
 
+    /// Whether [`Self::now_us`] has not jumped for an hour.
+    pub(crate) fn has_steady_clock(&self) -> bool {
+        self.applied_state.timestamps.is_steady()
+    }
+
     /// Returns the host's clock.
     pub fn clock(&self) -> SharedClock {
         self.applied_state.timestamps.clock()

@@ -40,6 +40,13 @@ impl RetainedEntry {
     pub fn is_live(&self, now_us: u64) -> bool {
         !self.is_cleared && self.expires_us.is_none_or(|expires_us| now_us < expires_us)
     }
+
+    /// Whether the record must be kept. One that has expired long ago may only show a wrong clock.
+    pub fn is_required(&self, now_us: u64, is_clock_steady: bool) -> bool {
+        let is_overdue = !self.is_cleared
+            && !self.is_live(now_us.saturating_sub(crate::timestamp::CLOCK_SKEW_US_MAX));
+        self.is_live(now_us) || is_overdue && !is_clock_steady
+    }
 }
 
 /// The retained records of one partition.

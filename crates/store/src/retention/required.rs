@@ -28,9 +28,12 @@ pub(super) fn required_records(
     below: Offset,
 ) -> Result<OffsetRanges, StoreError> {
     let now_us = partition.now_us();
+    let is_clock_steady = partition.has_steady_clock();
     let mut offsets = state_records(partitions, partition, below)?;
     for (_, entry) in partition.retained().before(below) {
-        if entry.is_live(now_us) && entry.offset >= partition.deleted_before().0 {
+        if entry.is_required(now_us, is_clock_steady)
+            && entry.offset >= partition.deleted_before().0
+        {
             offsets.push(entry.offset);
         }
     }
@@ -127,6 +130,7 @@ pub(super) async fn release_superseded(
 ) -> Result<(), StoreError> {
     let (streams, now_us, mut by_stream) =
         (partitions.streams(), partition.now_us(), BTreeMap::<_, Vec<_>>::new());
+    let is_clock_steady = partition.has_steady_clock();
     for (topic, entry) in partition.retained().before(below) {
         let stream = streams.for_topic(&topic);
         by_stream.entry(stream.id).or_default().push((topic, entry));
@@ -142,7 +146,8 @@ pub(super) async fn release_superseded(
             )
             .await?;
             for (topic, entry) in entries {
-                let is_live = entry.is_live(now_us) && entry.offset >= partition.deleted_before().0;
+                let is_live = entry.is_required(now_us, is_clock_steady)
+                    && entry.offset >= partition.deleted_before().0;
                 if !is_live && newest.get(topic).is_none_or(|(_, id)| *id == partition.id) {
                     partition.retained().release(topic, entry.offset);
                 }

@@ -2,6 +2,8 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::fs::File;
+use std::io::Write as _;
 use std::time::Duration;
 
 use aklight_common::budget::Budget;
@@ -43,14 +45,24 @@ unsafe impl GlobalAlloc for LimitingAllocator {
 static ALLOCATOR: LimitingAllocator = LimitingAllocator;
 
 /// Runs the work for a text. Too much memory or stack aborts the process, so the text is first saved in `target/tmp`.
-#[expect(clippy::disallowed_methods, reason = "tests use real files")]
+#[allow(clippy::disallowed_methods, reason = "tests use real files")]
 pub fn run_limited(text: &str, work: impl FnOnce(&Budget)) {
     let path = format!(
         "{}/{}.input",
         env!("CARGO_TARGET_TMPDIR"),
         std::thread::current().name().unwrap_or_default()
     );
-    std::fs::write(&path, text).expect("the directory is writable");
+    // ext4 would write a file to the disk after it was emptied.
+    let mut file = File::options()
+        .create(true)
+        .write(true)
+        .truncate(false)
+        .open(path)
+        .expect("the directory is writable");
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.set_len(text.len() as u64))
+        .expect("the disk works");
+
     let clock = SystemClock::shared();
     let limit = Budget::new(clock.clone(), TIME_MAX, 0);
 
