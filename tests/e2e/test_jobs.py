@@ -627,9 +627,9 @@ def test_a_query_reads_partitions_that_are_on_other_brokers(processes, aklight, 
     jobs = JobsDeployment(processes, aklight, jobs_program, size=3)
     stream = {"name": "spread", "topics": ["spread"], "partitions": 3, "replicas": 1}
     jobs.cluster[1].http("/streams", json=stream)
-    # The keys have consecutive hashes, so each partition gets one record.
-    for power in range(3):
-        jobs.produce("spread", [10**power], f"k{power}")
+    # With murmur2, each partition gets one of these keys.
+    for power, key in enumerate(["k1", "k2", "k3"]):
+        jobs.produce("spread", [10**power], key)
 
     def leaders():
         return {it["leader"] for it in jobs.cluster[1].http("/streams/spread").json()["partitions"] if it["end"] == 1}

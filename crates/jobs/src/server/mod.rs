@@ -75,7 +75,9 @@ async fn check_permissions(pool: &ConnectionPool) -> Result<()> {
     loop {
         match pool.produce(&topic, b"", b"").await.and(pool.last(&pattern).await) {
             Err(error) if error.code() == Some(aklight_protocol::wire::ErrorCode::Forbidden) => {
-                return Err(error).context("the key of the jobs server needs the permissions 'read $jobs/#' and 'write $jobs/#'");
+                anyhow::bail!(
+                    "the key of the jobs server needs the permissions 'read $jobs/#' and 'write $jobs/#': {error}"
+                );
             }
             Err(error) => tracing::warn!(%error, "cannot serve jobs: trying again"),
             Ok(_) => return Ok(()),
