@@ -7,6 +7,7 @@
 use aklight_log::Fsync;
 
 use crate::admin::{AdminOp, ClusterAdmin};
+use crate::client::pipeline::RETENTION_CHANGE_US;
 use crate::features::Features;
 use crate::host::{CrashKind, SimContext, SimHost};
 use crate::injected_bugs::InjectedBug;
@@ -40,7 +41,6 @@ enum FaultKind {
     /// Occurs only in a run with streams or series.
     LongOutage,
     /// These occur only with their [`Features`].
-    LongIsolation,
     Decommission,
     FailingObjectStore,
 }
@@ -118,6 +118,8 @@ pub struct Nemesis {
     next_us: u64,
     /// No long outage begins before this time, so that the cluster usually has a majority.
     next_outage_us: u64,
+    /// The time at which a broker is cut off for long, so that it misses a change of settings.
+    isolation_us: Option<u64>,
     interval_us_max: u64,
     recoveries: Vec<(u64, FaultRecovery)>,
     /// The only broker whose disk may be corrupted. The other brokers still have replicas of the data that this broker
@@ -163,6 +165,7 @@ impl Nemesis {
             enabled,
             next_us: 0,
             next_outage_us: 0,
+            isolation_us: None,
             interval_us_max,
             recoveries,
             corruptible,
@@ -177,13 +180,16 @@ impl Nemesis {
         if features.moves {
             self.enabled.extend([FaultKind::AddBroker, FaultKind::Decommission]);
         }
+        if features.changed_retention {
+            self.isolation_us = Some(RETENTION_CHANGE_US);
+            self.next_outage_us = RETENTION_CHANGE_US + OUTAGE_US.1;
+        }
         if features.series {
             self.skews_us = crate::client::series::SKEWS_US;
         }
 
         let choices = [
             (FaultKind::FailingObjectStore, Some(features.tiering)),
-            (FaultKind::LongIsolation, Some(features.changed_retention)),
             (FaultKind::Corruption, features.corruption),
             (FaultKind::ClockJump, features.clock_jumps),
         ];
@@ -204,6 +210,12 @@ impl Nemesis {
         let (now_us, net) = (sim.trace.now_us(), &sim.net);
         self.admin.step(sim, hosts)?;
         self.end_expired_faults(now_us, hosts, sim)?;
+        if self.isolation_us.take_if(|at_us| *at_us <= now_us).is_some() {
+            self.faults.partitions += 1;
+            self.partition_network(FaultKind::Isolate, hosts, net);
+            self.recoveries.push((self.next_outage_us, FaultRecovery::Links));
+        }
+
         if now_us < self.next_us {
             return Ok(());
         }
@@ -228,13 +240,6 @@ impl Nemesis {
             | FaultKind::CrashSome
             | FaultKind::CrashAll => self.crash(kind, hosts, now_us),
             FaultKind::LongOutage => self.begin_outage(hosts, now_us),
-            FaultKind::LongIsolation if now_us < self.next_outage_us => {}
-            FaultKind::LongIsolation => {
-                self.faults.partitions += 1;
-                self.partition_network(FaultKind::Isolate, hosts, net);
-                self.next_outage_us = now_us + OUTAGE_US.1;
-                self.recoveries.push((self.next_outage_us, FaultRecovery::Links));
-            }
             FaultKind::Restart => self.restart(hosts, now_us),
             FaultKind::Pause => self.pause(hosts, until_us),
             FaultKind::SlowDisk | FaultKind::FullDisk | FaultKind::FailingSync => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use aklight_common::{Offset, Pattern};
 use aklight_oracle::{Event, Rule};
-use aklight_protocol::api::{BrokerState, NewStream, StreamSettings};
+use aklight_protocol::api::{NewStream, StreamSettings};
 use aklight_protocol::wire::{Command, ProducerMode, Reply};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
@@ -27,8 +27,8 @@ pub const STREAM: &str = "pipeline";
 /// The retention until the administrator lifts it. A long fault outlasts it.
 const RETENTION_US: u64 = 8_000_000;
 
-/// After at most this time, the administrator begins to wait for a broker to fail.
-pub const LIFT_DELAY_MS_MAX: u64 = 25_000;
+/// The time at which a broker is cut off, and the administrator begins to lift the retention.
+pub const RETENTION_CHANGE_US: u64 = 14_000_000;
 
 /// The time between two records. Several are sent during each election.
 const SEND_INTERVAL_US: u64 = 80_000;
@@ -120,10 +120,16 @@ pub fn start(clients: &Runtime, features: Features, context: impl Fn(&str) -> Cl
     }
 }
 
+/// Whether no new records are to be sent. After a change of the retention, they would make the leader purge its log, and
+/// its snapshot would then repair a replica that has deleted too much.
+fn is_finished(ctx: &ClientContext) -> bool {
+    ctx.is_draining() || ctx.progress.pipeline.lock().unlimited_since_us > Some(0)
+}
+
 async fn produce(mut ctx: ClientContext) {
     let mut unacked = BTreeSet::new();
     let mut last_broker = None;
-    while !(ctx.is_draining() && unacked.is_empty()) {
+    while !(is_finished(&ctx) && unacked.is_empty()) {
         if let Some(connection) = Connection::connect_any(&mut ctx, last_broker) {
             last_broker = Some(connection.broker);
             // After any error, the records are sent again on the next connection.
@@ -164,7 +170,7 @@ async fn send_until_refused(
     let mut next_us = 0;
     loop {
         let now_us = ctx.recorder.now_us();
-        let line = if is_refused || ctx.is_draining() || in_flight.len() >= IN_FLIGHT_MAX {
+        let line = if is_refused || is_finished(ctx) || in_flight.len() >= IN_FLIGHT_MAX {
             if in_flight.is_empty() {
                 return Ok(());
             }
@@ -211,26 +217,21 @@ fn command(number: usize) -> Command<'static> {
     }
 }
 
-/// Lifts the retention, preferably while a broker cannot learn of that.
 async fn lift_retention(mut ctx: ClientContext) {
-    ctx.pause_ms(1000, LIFT_DELAY_MS_MAX).await;
+    let delay_us = RETENTION_CHANGE_US.saturating_sub(ctx.recorder.now_us());
+    tokio::time::sleep(Duration::from_micros(delay_us)).await;
+
     loop {
         ctx.pause_ms(100, 500).await;
         let Some(broker) = random_broker(&mut ctx) else { continue };
-        let is_overdue = ctx.is_draining();
-        let lift = move |store: StoreHandle| async move {
-            if !is_overdue
-                && store.cluster().brokers.iter().all(|broker| broker.state == BrokerState::Alive)
-            {
-                return Ok(false);
-            }
+        let lift = |store: StoreHandle| async move {
             let update = |settings: &mut StreamSettings| {
                 settings.retention_ms = Some(0);
                 Ok::<(), StoreError>(())
             };
-            store.alter_stream(STREAM, update, false).await.map(|()| true)
+            store.alter_stream(STREAM, update, false).await
         };
-        if request(&ctx, broker, lift).await == Ok(true) {
+        if request(&ctx, broker, lift).await.is_ok() {
             ctx.progress.pipeline.lock().unlimited_since_us = Some(ctx.recorder.now_us());
             return;
         }

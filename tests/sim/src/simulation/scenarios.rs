@@ -242,9 +242,10 @@ fn repeated_removal(simulation: &mut Simulation) -> Result<()> {
 }
 
 fn missed_retention_change(simulation: &mut Simulation) -> Result<()> {
-    simulation.run_for(Duration::from_millis(pipeline::LIFT_DELAY_MS_MAX))?;
+    simulation.run_for(Duration::from_micros(
+        pipeline::RETENTION_CHANGE_US.saturating_sub(simulation.now_us()),
+    ))?;
 
-    // The administrator lifts the retention when it sees this.
     for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
         simulation.sim.net.set_link(from, to, Link { is_cut: true, ..Link::default() });
     }
