@@ -221,11 +221,17 @@ class TestAcknowledgedSamples:
             for ms in range(start_ms, start_ms + 30):
                 assert sorted(pool.map(status, [ms, ms], [1, 2])) == [204, 400]
 
-    def test_doctor_names_a_host_whose_samples_conflict(self, broker):
+    def test_doctor_names_the_hosts_whose_samples_conflict(self, broker):
         ms = now_ms()
-        for value in (1, 2):
-            assert broker.request(produce("metrics/docker/twin/cpu", {"ts": ms, "value": value})).startswith("ACK")
-        wait_for(lambda: "samples of metrics/docker/twin/#" in broker.http("/api/diagnostics").text)
+        # Records without a key alternate between the partitions.
+        keys = {"twin": "k", "keyless": ""}
+        for host, key in keys.items():
+            for value in (1, 2):
+                payload = json.dumps({"ts": ms, "value": value})
+                assert broker.request(f"PRODUCE|metrics/docker/{host}/cpu|{key}|{payload}").startswith("ACK")
+
+        findings = [f"metrics/docker/{host}/# has sent samples" for host in keys]
+        wait_for(lambda: all(finding in broker.http("/api/diagnostics").text for finding in findings))
 
     def test_the_stored_retention_refuses_older_samples(self, broker):
         broker.http("/settings/retention/default", json={"series_ms": 2 * DAY_MS}, method="PUT")

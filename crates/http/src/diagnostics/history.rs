@@ -60,20 +60,19 @@ pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
 
 /// Describes acknowledged samples that the history does not have as they were sent.
 pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Finding {
-    let text = match reason {
-        "conflict" => format!(
-            "{count} samples of {source} are not in the history, which has another value for their time: check whether two senders use this name"
-        ),
-        "expired" => format!(
-            "{count} records of {source} are older than the history's retention: check the sender's clock"
-        ),
-        "replaced_time" => format!(
-            "{count} records of {source} have the time of their arrival in the history, because their ts is not a plausible time: check the sender's clock"
-        ),
-        _ => format!(
-            "{count} records of {source} have samples that are not valid, and are not in the history"
-        ),
+    let problem = match reason {
+        "conflict" => {
+            "samples that are not in the history, which has another value for their time: check whether two senders use this name, and give the records a key"
+        }
+        "expired" => {
+            "records that are older than the history's retention: check the sender's clock"
+        }
+        "replaced_time" => {
+            "records that have the time of their arrival in the history, because their ts is not a plausible time: check the sender's clock"
+        }
+        _ => "records with samples that are not valid, and are not in the history",
     };
+    let text = format!("{source} has sent {problem} ({count} within a day)");
     Finding::note("history", text)
 }
 

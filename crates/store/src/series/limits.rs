@@ -56,6 +56,8 @@ struct LastSample {
     value_hash: u64,
     /// The series has no sample after this time, as far as this broker knows.
     newest_ms: i64,
+    /// The partition of its record, if that was known at its admission.
+    partition: Option<PartitionId>,
     idle_minutes: u8,
 }
 
@@ -154,6 +156,8 @@ pub struct SeriesReservation {
     limiter: Arc<SeriesLimiter>,
     principal: Principal,
     has_headroom: bool,
+    /// The partition, if the samples are those of one record.
+    partition: Option<PartitionId>,
     /// The series that were reserved, and their size by topic.
     reserved: Vec<SeriesHash>,
     reserved_by_topic: HashMap<Arc<str>, SeriesSize>,
@@ -418,6 +422,7 @@ impl SeriesLimiter {
     ) -> Result<(), StoreError> {
         let mut reservation = SeriesReservation::new(self.clone(), principal.clone());
         reservation.has_headroom = true;
+        reservation.partition = Some(target);
         let mut add = || reservation.add_record(record, partitions, target);
         if record.payload.len() > INLINE_BYTES_MAX {
             run_blocking(add)?
@@ -435,6 +440,7 @@ impl SeriesReservation {
             limiter,
             principal,
             has_headroom: false,
+            partition: None,
             reserved: Vec::new(),
             reserved_by_topic: HashMap::default(),
             reserved_bytes: 0,
@@ -465,6 +471,7 @@ impl SeriesReservation {
         let mut limit = None;
         let mut searches_left = FIELDS_MAX;
         let mut has_conflict = false;
+        let mut conflicts_elsewhere = 0;
         let mut newest_ms = None;
         let mut sink = SampleVisitor(|series: &str, ms, value: SampleValue<'_>| {
             if limit.is_some() {
@@ -476,10 +483,11 @@ impl SeriesReservation {
                 .add(&sample, source, || StoredState::read(&related, &sample, &mut searches_left))
             {
                 // Metadata gets the next free millisecond.
-                Ok(SampleOutcome::Conflict) => {
-                    has_conflict |= labels::value(series, FIELD) != METADATA_FIELD
+                Ok(SampleOutcome::Conflict) if labels::value(series, FIELD) != METADATA_FIELD => {
+                    has_conflict = true;
+                    conflicts_elsewhere += u64::from(self.is_conflict_elsewhere(&sample, &related));
                 }
-                Ok(SampleOutcome::Admitted) => {}
+                Ok(_) => {}
                 Err(exceeded) => limit = Some(exceeded),
             }
         });
@@ -496,14 +504,15 @@ impl SeriesReservation {
         let now_ms = (record.time_us / 1000).cast_signed();
         let is_expired =
             newest_ms.is_some_and(|ms| now_ms - ms > self.limiter.retention_ms(partitions));
+        let report = |reason, count| {
+            if let Some(partition) = partitions.default.first() {
+                partition.series().shared.irregular_samples.add(record.topic, reason, count);
+            }
+        };
         if decoded.is_from_agent || decoded.has_only_text {
-            // No alert may depend on the clock of a host. The stores count the conflicts.
-            if is_expired && let Some(partition) = partitions.default.first() {
-                partition.series().shared.irregular_samples.add(
-                    record.topic,
-                    Irregularity::Expired,
-                    1,
-                );
+            // No alert may depend on the clock of a host.
+            if is_expired {
+                report(Irregularity::Expired, 1);
             }
         } else if is_expired {
             let text = "the sample is older than the history's retention (--series-retention, or `aklight retention`): check its ts";
@@ -514,7 +523,30 @@ impl SeriesReservation {
                 record.topic
             )));
         }
+
+        if conflicts_elsewhere > 0 && !decoded.has_only_text {
+            report(Irregularity::Conflict, conflicts_elsewhere);
+        }
         Ok(())
+    }
+
+    /// Whether the value with which a sample conflicts is in another partition. No store will then notice the conflict.
+    fn is_conflict_elsewhere(&self, sample: &NewSample<'_>, related: &[Arc<Partition>]) -> bool {
+        let hash = self.limiter.hasher.hash_one(sample.series);
+        let last = self.limiter.usage.lock().last_samples.get(&hash).copied();
+        if let Some(last) = last
+            && last.ms == sample.ms
+            && last.partition.is_some()
+        {
+            return last.partition != self.partition;
+        }
+
+        let others: Vec<_> = related
+            .iter()
+            .filter(|partition| Some(partition.id) != self.partition)
+            .cloned()
+            .collect();
+        StoredState::read(&others, sample, &mut 1).has_conflict
     }
 
     /// Adds a sample, and reserves its series if that is new. The functions are not called for the usual sample, which
@@ -530,8 +562,13 @@ impl SeriesReservation {
     ) -> Result<SampleOutcome, SeriesLimit> {
         let hash = self.limiter.hasher.hash_one(sample.series);
         let value_hash = self.limiter.hasher.hash_one(sample.value);
-        let mut new =
-            LastSample { ms: sample.ms, value_hash, newest_ms: sample.ms, idle_minutes: 0 };
+        let mut new = LastSample {
+            ms: sample.ms,
+            value_hash,
+            newest_ms: sample.ms,
+            partition: self.partition,
+            idle_minutes: 0,
+        };
 
         let is_known = match self.limiter.usage.lock().last_samples.get_mut(&hash) {
             Some(last) if sample.ms > last.newest_ms => {
