@@ -109,6 +109,20 @@ def test_a_missing_partition_is_not_replaced_by_an_empty_one(tiered, tmp_path):
     assert uploaded <= objects(tmp_path)
 
 
+def test_a_backup_without_a_partition_replaces_no_data(start_cluster, aklight, tmp_path):
+    broker = start_cluster(1, auth=True)[1]
+    for _ in range(2):
+        broker.request("PRODUCE|logs||kept")
+    broker.stop()
+    copy = shutil.copytree(broker.data_dir, tmp_path / "copy", ignore=shutil.ignore_patterns("partition_1.log"))
+
+    backup = tmp_path / "backup"
+    assert "partition_1.log is missing" in run(aklight, "backup", backup, f"--dir={copy}", fails=True)
+    error = run(aklight, "restore", backup, f"--dir={broker.data_dir}", "--replace", "--yes", fails=True)
+    assert "nothing was changed" in error
+    assert len(broker.cluster.start()[1].records("logs")) == 2
+
+
 def test_a_corrupt_index_is_downloaded_again(tiered):
     broker, directory = tiered
     for corrupt in (lambda path: path.write_bytes(path.read_bytes()[::-1]), lambda path: path.unlink()):

@@ -83,16 +83,7 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
         }
     }
     for dir in dirs {
-        let is_missing = |name: &&String| !dir.join(name).is_dir();
-        let missing: Vec<_> = groups.keys().filter(is_missing).collect();
-        if missing.is_empty() {
-            continue;
-        }
-        // The broker may have created a log since the first test.
-        let inventory = read_inventory(dir);
-        let is_required =
-            |name: &&String| inventory.is_created(name) && !inventory.is_deleted(name);
-        for name in missing.into_iter().filter(is_required).filter(is_missing) {
+        for name in missing_logs(dir) {
             findings.add(format!("{} has no {name}", dir.display()));
         }
     }
@@ -108,6 +99,18 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
 /// Reads which logs a data directory must have.
 pub fn read_inventory(dir: &Path) -> LogInventory {
     LogInventory::read(&RealDisk, dir, Arc::new(SystemClock::new()))
+}
+
+/// Returns the names of the logs that a data directory must have, and of which it has no file.
+pub fn missing_logs(dir: &Path) -> Vec<String> {
+    let mut missing = read_inventory(dir).required();
+    missing.retain(|name| RealDisk.list(&dir.join(name)).unwrap_or_default().is_empty());
+    if !missing.is_empty() {
+        // The broker may have deleted a stream in the meantime.
+        let required = read_inventory(dir).required();
+        missing.retain(|name| required.contains(name));
+    }
+    missing
 }
 
 /// Whether the stream of a log has been deleted by now.

@@ -389,7 +389,7 @@ impl DataDir {
     }
 
     pub fn partition(&self, id: PartitionId) -> PathBuf {
-        self.dir.join(format!("partition_{id}.log"))
+        self.dir.join(partition_dir_name(id))
     }
 
     /// Returns the partitions that have a directory.
@@ -475,6 +475,10 @@ impl DataDir {
     pub fn is_populated(&self, dir: &Path) -> bool {
         self.disk.list(dir).is_ok_and(|names| !names.is_empty())
     }
+}
+
+pub(crate) fn partition_dir_name(id: PartitionId) -> String {
+    format!("partition_{id}.log")
 }
 
 /// Returns the partition whose log has this directory name.

@@ -11,7 +11,8 @@ use aklight_log::{Disk, read_checkpoint};
 
 use crate::base::{BaseDir, PartitionBase};
 use crate::data_dir::{
-    BrokerIdentity, IDENTITY_FILE, METADATA_DIR, partition_of_dir, read, read_saved_streams,
+    BrokerIdentity, IDENTITY_FILE, METADATA_DIR, partition_dir_name, partition_of_dir, read,
+    read_saved_streams,
 };
 use crate::metadata::read_streams;
 use crate::partition::series::block_file;
@@ -56,6 +57,17 @@ impl LogInventory {
             })
         };
         partition_of_dir(log).zip(end).is_none_or(|(id, end)| id < end && is_held(id))
+    }
+
+    /// Returns the logs that the broker has created, and still needs.
+    #[must_use]
+    pub fn required(&self) -> Vec<String> {
+        let table = self.saved.as_ref().or(self.current.as_ref());
+        let partitions = table.into_iter().flat_map(|table| table.partitions());
+        let mut logs = vec![METADATA_DIR.to_owned()];
+        logs.extend(partitions.map(partition_dir_name));
+        logs.retain(|log| self.is_created(log) && !self.is_deleted(log));
+        logs
     }
 
     /// Whether the stream of a log was deleted, or its partition has moved away. Some or all of the log's files may still exist.

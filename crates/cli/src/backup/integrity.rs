@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use aklight_auth::{AccountDirectory, AccountKind, RestoredAccess};
 use aklight_cli_support::findings::Findings;
-use aklight_cli_support::log_check::{list_logs, read_inventory, verify_log};
+use aklight_cli_support::log_check::{list_logs, missing_logs, read_inventory, verify_log};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_log::{LogProblemKind, RealDisk};
 use aklight_store::data_dir::METADATA_DIR;
@@ -33,6 +33,11 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
     for broker in brokers {
         let broker_dir = dir.join(broker);
         super::dirs::read_identity(&broker_dir)?;
+        for name in missing_logs(&broker_dir) {
+            report.has_corrupt_state = true;
+            report.corruption.add(format!("{} is missing", broker.join(name).display()));
+        }
+
         for (_, log) in list_logs(&broker_dir, &read_inventory(&broker_dir))? {
             let Some((verified, base)) = verify_log(&log)? else { continue };
             report.logs += 1;

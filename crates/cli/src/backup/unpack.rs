@@ -142,6 +142,12 @@ fn unpack_to_staging(
     };
     if let Some(cluster) = cluster {
         summary.reduced_streams = cluster.reduced_streams;
+        if !cluster.missing.is_empty() && !broker_dirs(dir)?.is_empty() {
+            bail!(
+                "the backup lacks partitions of which {} may have the only copy, so nothing was changed: restore it into an empty directory with --dir",
+                dir.display()
+            );
+        }
         for partition in cluster.missing {
             summary
                 .report

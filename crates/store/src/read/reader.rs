@@ -244,7 +244,7 @@ pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
     let (id, resume) = (partition.id, error.resume);
     if error.is_recorded_loss {
         let text = format!(
-            "records of partition {id} were corrupt on disk, and had no other replica: the next offset that can be read is {resume}"
+            "records of partition {id} were corrupt or missing on disk, and had no other replica: the next offset that can be read is {resume}"
         );
         return StoreError::Gap(LogGap { resume, text });
     }
