@@ -90,6 +90,29 @@ def test_a_restored_copy_deletes_no_object_of_the_original(tiered, other_process
     assert len(original.records("logs")) == 60
 
 
+def test_two_restores_with_the_same_addresses_share_no_objects(start_cluster, other_processes, aklight, tmp_path):
+    original = start_cluster(1, auth=True)
+    original.add_stream("logs", "logs")
+    original.admin("backup", "--cluster", tmp_path / "backup")
+
+    copy = Cluster(other_processes, aklight, 2, *tiering_flags(tmp_path), auth=True)
+    for _ in range(2):
+        for broker in copy:
+            target = [f"--dir={broker.data_dir}", f"--node-id={broker.id}", f"--peers={copy.peers}"]
+            run(aklight, "restore", tmp_path / "backup", *target)
+        write_until_uploaded(copy.start()[1])
+        for broker in copy:
+            broker.kill()
+        # The directory of the objects outlasts a restart.
+        copy.start()
+        wait_for(lambda: len(copy[2].records("logs")) == 30)
+        for broker in copy:
+            broker.kill()
+            shutil.rmtree(broker.data_dir)
+
+    assert len({path.parent for path in objects(tmp_path)}) == 2
+
+
 def test_a_missing_partition_is_not_replaced_by_an_empty_one(tiered, tmp_path):
     broker, directory = tiered
     broker.stop()

@@ -14,8 +14,8 @@ mod streams;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_auth::Authenticator;
@@ -43,7 +43,7 @@ use crate::control;
 use crate::data_dir::{BrokerIdentity, DataDir, DataDirError};
 use crate::events::EventLog;
 use crate::metadata::{
-    BrokerInfo, ConsumerExpiry, MetadataError, MetadataStateMachine, MetadataStore,
+    BrokerInfo, ConsumerExpiry, MetadataCommand, MetadataError, MetadataStateMachine, MetadataStore,
 };
 use crate::partition::remote_cache::RemoteCache;
 use crate::partition::scrub::Scrubber;
@@ -211,6 +211,8 @@ struct NodeContext {
     saved_streams: Option<Arc<StreamTable>>,
     environment: NodeEnvironment,
     remote_storage: Option<Arc<RemoteStorage>>,
+    /// The cluster's directory in the object store. It is set before any partition starts.
+    object_directory: OnceLock<String>,
     peers: Arc<Peers>,
     rpc_handler: Arc<PeerRpcHandler>,
     events: Arc<EventLog>,
@@ -263,6 +265,7 @@ impl Node {
         let context = Arc::new(NodeContext {
             config,
             remote_storage,
+            object_directory: OnceLock::new(),
             data_dir: data_dir.clone(),
             saved_streams: data_dir.saved_streams(),
             environment,
@@ -640,7 +643,7 @@ impl NodeContext {
     }
 
     /// Returns the number of partitions of the cluster. If the metadata does not hold this number yet, waits until the
-    /// leader of the metadata has created the cluster.
+    /// leader of the metadata has created the cluster. A restored cluster also waits for the name of its object directory.
     async fn wait_for_partition_count(
         &self,
         metadata: &MetadataStore,
@@ -649,13 +652,27 @@ impl NodeContext {
     ) -> Result<u32, NodeError> {
         let mut polls = 0;
         let stored = loop {
-            if let Some(stored) = metadata.state().partitions() {
+            let partitions = metadata.state().partitions();
+            if let Some(stored) = partitions
+                && let Some(directory) = metadata.state().object_directory(&self.peers.cluster())
+            {
+                self.object_directory.get_or_init(|| directory);
                 break stored;
             }
+
             if metadata.group().role().leader(self.config.broker) == Some(self.config.broker) {
-                self.create_cluster(metadata, own_info, existing_partitions).await?;
-                continue;
+                if partitions.is_none() {
+                    self.create_cluster(metadata, own_info, existing_partitions).await?;
+                    continue;
+                }
+                let name = format!("{}-{:016x}", self.peers.cluster(), rand::random::<u64>());
+                if let Err(error) =
+                    metadata.write(&MetadataCommand::NameObjectDirectory(name)).await
+                {
+                    tracing::warn!(%error, "cannot write the metadata yet: trying again");
+                }
             }
+
             polls += 1;
             if polls % POLLS_PER_WARNING == 0 {
                 let text =
@@ -670,6 +687,10 @@ impl NodeContext {
             }
             _ => Ok(stored),
         }
+    }
+
+    fn object_directory(&self) -> &str {
+        self.object_directory.get().expect("the metadata has started")
     }
 
     async fn create_cluster(
@@ -715,7 +736,7 @@ impl NodeContext {
     ) -> Result<Option<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>, NodeError> {
         let group_id = GroupId::Partition(id);
         let dir = self.data_dir.partition(id);
-        let remote = RemoteDir::new(self.remote_storage.clone(), &self.peers.cluster(), id);
+        let remote = RemoteDir::new(self.remote_storage.clone(), self.object_directory(), id);
         let base_dir = BaseDir { disk: self.environment.disk.clone(), path: dir.clone(), remote };
         let (state_machine, group) = loop {
             let (log, report) = match opened.take() {
@@ -808,7 +829,7 @@ impl NodeContext {
             inflight_bytes_max,
             remote_polls: Semaphore::new(REMOTE_POLLS_MAX),
             state_owners: parking_lot::Mutex::default(),
-            coordinator_token: std::sync::OnceLock::new(),
+            coordinator_token: OnceLock::new(),
             recent_coordinators: parking_lot::Mutex::default(),
             marked_transactions: parking_lot::Mutex::default(),
             partitions_max: usize::MAX.into(),
@@ -884,7 +905,7 @@ impl NodeContext {
                 metadata: store.metadata.clone(),
                 storage,
                 is_restored: self.data_dir.identity().is_restored,
-                cluster: self.peers.cluster(),
+                directory: self.object_directory().to_owned(),
                 local_series_retention: self.config.tiering.local_series_retention,
                 events: events.clone(),
                 stats: stats.clone(),

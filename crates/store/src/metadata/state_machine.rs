@@ -46,6 +46,8 @@ pub enum MetadataCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         streams: Option<Arc<StreamTable>>,
     },
+    /// Names the directory of a restored cluster in the object store, unless it has one.
+    NameObjectDirectory(String),
     /// Changes the table of streams.
     Stream(StreamChange),
     /// Registers a new broker. That broker becomes a member when it first starts with an empty disk.
@@ -141,6 +143,16 @@ pub enum MemberStatus {
     Removed,
 }
 
+/// The name of the cluster's directory in the object store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum ObjectDirectory {
+    /// Two clusters that are restored from one backup with the same addresses have the same id. Each must choose a
+    /// name of its own, or it would delete the other's objects.
+    Undecided,
+    Named(String),
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Metadata {
     /// The highest format version that the cluster's logs may contain.
@@ -171,6 +183,9 @@ struct Metadata {
     settings: SettingTable,
     #[serde(default, skip_serializing_if = "TransactionTable::is_unused")]
     transactions: TransactionTable,
+    /// `None` stands for the cluster's id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    object_directory: Option<ObjectDirectory>,
 }
 
 /// The metadata that results from the committed commands.
@@ -273,7 +288,17 @@ impl MetadataStateMachine {
         (state.retired, state.decommissioning, state.preferred) = Default::default();
         state.consumers.values_mut().for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
         state.streams = state.streams.is_some().then_some(streams);
+        state.object_directory = (brokers.len() > 1).then_some(ObjectDirectory::Undecided);
         state.brokers = brokers;
+    }
+
+    /// Returns the directory in the object store of the cluster with this id, or `None` if it has no name yet.
+    pub fn object_directory(&self, cluster: &str) -> Option<String> {
+        match &self.state.read().object_directory {
+            None => Some(cluster.to_owned()),
+            Some(ObjectDirectory::Named(name)) => Some(name.clone()),
+            Some(ObjectDirectory::Undecided) => None,
+        }
     }
 
     /// Returns the ids of all persistent consumers.
@@ -410,6 +435,11 @@ impl Metadata {
                     self.brokers = brokers;
                     self.streams = streams;
                     self.format_version = format_version;
+                }
+            }
+            MetadataCommand::NameObjectDirectory(name) => {
+                if self.object_directory == Some(ObjectDirectory::Undecided) {
+                    self.object_directory = Some(ObjectDirectory::Named(name));
                 }
             }
             MetadataCommand::ExpectBroker { broker, peer } => {

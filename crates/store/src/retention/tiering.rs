@@ -60,8 +60,8 @@ pub struct TieringTask {
     pub partitions: Arc<Partitions>,
     pub metadata: Arc<MetadataStore>,
     pub storage: Arc<RemoteStorage>,
-    /// The id of the cluster.
-    pub cluster: String,
+    /// The cluster's directory in the object store.
+    pub directory: String,
     /// Whether the data directory is a restored copy, whose original may still use the objects.
     pub is_restored: bool,
     /// How long series blocks stay on the local disk after the end of their day.
@@ -131,14 +131,15 @@ impl TieringTask {
 
     /// Deletes the objects of deleted streams. The listing also shows whether an idle object store works.
     async fn delete_directories(&self) -> io::Result<()> {
-        let (storage, cluster) = (self.storage.clone(), self.cluster.clone());
+        let storage = self.storage.clone();
+        let directory = self.directory.clone();
         let streams = self.partitions.streams();
         let may_delete = self.metadata.group().is_leader() && !self.is_restored;
         spawn_blocking_io(move || {
-            let names = storage.objects.list(&cluster)?;
+            let names = storage.objects.list(&directory)?;
             let ids = names.iter().filter_map(|name| RemoteDir::partition_of(name));
             ids.filter(|id| may_delete && streams.is_deleted(*id)).try_for_each(|id| {
-                RemoteDir::new(Some(storage.clone()), &cluster, id).delete_where(|_| true)
+                RemoteDir::new(Some(storage.clone()), &directory, id).delete_where(|_| true)
             })
         })
         .await
