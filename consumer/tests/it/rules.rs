@@ -552,6 +552,12 @@ fn all_errors_are_reported_with_position_and_suggestion() {
 }
 
 #[test]
+fn deep_nesting_with_errors_does_not_overflow_the_stack() {
+    let text = format!("a = [{}", "{{}a".repeat(50_000));
+    assert!(file::parse(Path::new("x.toml"), &text).is_err());
+}
+
+#[test]
 fn invalid_toml_is_reported_with_its_position() {
     let text = "[[rule]]\nname = \"a\nmatch = \"m\"\n";
     let errors = file::parse(Path::new("x.toml"), text).expect_err("no TOML").to_string();
