@@ -40,7 +40,9 @@ impl QueryFixture {
 
     /// Sends queries that run until their time limit, and waits until the broker works on them.
     fn start_slow_queries(&self, count: usize) -> Vec<TcpStream> {
-        let (series, regex) = (labelled_series(500, &"a".repeat(4000)), "a*".repeat(500));
+        let series = labelled_series(2000, &"a".repeat(4000));
+        // Without a group, a deterministic automaton would match in no time.
+        let regex = format!("({})", "a*".repeat(500));
         let query = format!("label_replace({series}, 'b', '', 'a', '{regex}')");
         let before = self.broker.cpu_ticks();
         let sockets = (0..count).map(|_| self.send(&self.viewer, &query)).collect();
