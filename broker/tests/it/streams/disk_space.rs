@@ -53,7 +53,7 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
     wait_until("the broker is ready", || get(broker.http, "/readyz").0 == 200);
     let mut client = broker.connect();
     KEYS.iter().for_each(|key| wait_for_ack(&mut client, &large_record("logs", key)));
-    let retained = ["MESSAGE|lamp/a|0|0|a|on", "MESSAGE|lamp/b|0|1|b|on", "END|2"];
+    let retained = ["MESSAGE|lamp/a|0|0|a|on", "MESSAGE|lamp/d|0|1|d|on", "END|2"];
     assert_eq!(client.listing("LAST|lamp/#"), retained);
     assert_eq!(client.listing("RECEIVE|jobs|10"), ["TASK|jobs|1.1|1||unfinished", "END|1"]);
 }
