@@ -17,7 +17,7 @@ use super::{
     transactions_version,
 };
 use crate::base::BaseDir;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, partition_dir_name};
 use crate::metadata::{BrokerInfo, check_format_version};
 use crate::partition::localized_state;
 use crate::partition::lost::create_lost_partition;
@@ -124,7 +124,7 @@ impl ClusterRestore {
     }
 
     fn partition_dir(&self, id: PartitionId) -> PathBuf {
-        self.dir.join(format!("partition_{id}.log"))
+        self.dir.join(partition_dir_name(id))
     }
 
     fn remove_partition(&self, id: PartitionId) -> io::Result<()> {
