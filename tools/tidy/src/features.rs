@@ -53,12 +53,8 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("nix", "mount", &["nix::mount"]),
     optional("nix", "net", &["nix::ifaddrs", " nix::net", "SockaddrIn", "sockopt::Tcp"]),
     optional("regex", "perf perf-cache perf-inline perf-literal", &[]),
-    // The tables for `\p{…}`. `BoundedRegex` rewrites `\d`, `\s`, `\w` and `\b`, which are ASCII in Go.
-    optional(
-        "regex",
-        "unicode unicode-age unicode-bool unicode-gencat unicode-perl unicode-script unicode-segment",
-        &[],
-    ),
+    // Go has only categories and scripts. `BoundedRegex` rewrites `\d`, `\s`, `\w` and `\b`, which are ASCII in Go.
+    optional("regex", "unicode unicode-age unicode-bool unicode-perl unicode-segment", &[]),
     optional("reqwest", "socks", &["Proxy::"]),
     optional("reqwest", "stream", &["bytes_stream", "wrap_stream"]),
     optional("serde", "alloc", &[]),
