@@ -10,6 +10,7 @@ pub mod byte_scan;
 pub mod clock;
 pub mod histogram;
 pub mod ids;
+pub mod json;
 pub mod labels;
 pub mod limits;
 pub mod matcher;

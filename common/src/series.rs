@@ -263,8 +263,10 @@ pub fn sanitized(name: &str) -> Cow<'_, str> {
 
 /// Serializes a float as a JSON number, or as `"NaN"`, `"+Inf"`, `"-Inf"` or `"stale"`, for which JSON has none.
 pub(crate) mod json_float {
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
+    use std::fmt;
+
+    use serde::de::{Error, Visitor};
+    use serde::{Deserializer, Serializer};
 
     use crate::sample::{STALE, format_float, is_stale};
 
@@ -284,11 +286,33 @@ pub(crate) mod json_float {
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
-        let value = serde_json::Value::deserialize(deserializer)?;
-        value
-            .as_f64()
-            .or_else(|| from_text(value.as_str()?))
-            .ok_or_else(|| Error::custom("not a number"))
+        deserializer.deserialize_any(FloatVisitor)
+    }
+
+    struct FloatVisitor;
+
+    impl Visitor<'_> for FloatVisitor {
+        type Value = f64;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a number")
+        }
+
+        fn visit_f64<E>(self, value: f64) -> Result<f64, E> {
+            Ok(value)
+        }
+
+        fn visit_i64<E>(self, value: i64) -> Result<f64, E> {
+            Ok(value as f64)
+        }
+
+        fn visit_u64<E>(self, value: u64) -> Result<f64, E> {
+            Ok(value as f64)
+        }
+
+        fn visit_str<E: Error>(self, text: &str) -> Result<f64, E> {
+            from_text(text).ok_or_else(|| Error::custom("not a number"))
+        }
     }
 }
 

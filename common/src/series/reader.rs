@@ -2,11 +2,10 @@
 
 use std::fmt;
 
+use serde::Deserializer;
 use serde::de::{DeserializeSeed, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::writer::HEADER_FIELDS;
 use super::{
     OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, json_float, level_value, normalize, source,
     source_topic,
@@ -90,19 +89,27 @@ impl<'de> Visitor<'de> for &mut SeriesRecord {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut header = serde_json::Map::new();
+        // Each field is read into its type. A tree of JSON values can take a hundred times the size of its text.
+        let header = &mut self.header;
         while let Some(start) = map.next_key_seed(FieldName(&mut self.fields))? {
-            if HEADER_FIELDS.contains(&&self.fields[start..]) {
-                let (name, value) =
-                    (self.fields.split_off(start), map.next_value::<serde_json::Value>()?);
-                let ms = value.as_f64().filter(|_| name == "ts");
-                header.insert(name, ms.map_or(value, |ms| (ms as i64).into()));
-            } else {
-                let value = value_from_json(map.next_value::<&RawValue>()?.get());
-                self.samples.push((self.fields.len(), value));
+            match &self.fields[start..] {
+                "ts" => header.ts = map.next_value::<Option<f64>>()?.map(|ms| ms as i64),
+                "job" => header.job = map.next_value()?,
+                "instance" => header.instance = map.next_value()?,
+                "interval_ms" => header.interval_ms = map.next_value()?,
+                "late" => header.late = map.next_value()?,
+                "repeated" => header.repeated = map.next_value()?,
+                "delta" => header.delta = map.next_value()?,
+                "error" => header.error = map.next_value()?,
+                "metadata" => header.metadata = map.next_value()?,
+                _ => {
+                    let value = value_from_json(map.next_value::<&RawValue>()?.get());
+                    self.samples.push((self.fields.len(), value));
+                    continue;
+                }
             }
+            self.fields.truncate(start);
         }
-        self.header = RecordHeader::deserialize(header).map_err(serde::de::Error::custom)?;
         Ok(())
     }
 }

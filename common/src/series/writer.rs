@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::{MetricMetadata, MetricType, json_float, level_value, source, source_topic};
 use crate::labels::{Labels, NAME, put_text};
@@ -12,12 +12,11 @@ use crate::sample::Value;
 const PAYLOAD_BYTES: usize = 256 << 10;
 
 /// The fields of a record that are not samples. A metric with such a name and no labels is written as `name{}`.
-pub(super) const HEADER_FIELDS: [&str; 9] =
+const HEADER_FIELDS: [&str; 9] =
     ["ts", "job", "instance", "interval_ms", "late", "repeated", "delta", "error", "metadata"];
 
 /// What the samples of a record share.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct RecordHeader {
     /// When the samples were measured, in Unix milliseconds. Without it, the time of arrival is used.
     #[serde(skip_serializing_if = "Option::is_none")]

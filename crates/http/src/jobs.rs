@@ -42,7 +42,8 @@ async fn submit(
     action: JobAction,
     job: Job,
 ) -> Result<(PartitionId, Offset), Problem> {
-    let (ts, lease) = (store.now_us() / 1000, latest_json(store, &[SERVER]).await?.pop());
+    let ts = store.now_us() / 1000;
+    let lease = latest_json(store, &[SERVER], &store.request_budget()).await?.pop();
     if !lease
         .and_then(|it| JobsServerLease::deserialize(it.payload).ok())
         .is_some_and(|it| it.is_live(ts))
@@ -59,7 +60,8 @@ async fn submit(
 
 async fn find_job(store: &StoreHandle, name: &str) -> Result<JobStatus, Problem> {
     check_name(name).map_err(Problem::bad_request)?;
-    let record = latest_json(store, &[&format!("{STATUS}/{name}")]).await?.pop();
+    let topic = format!("{STATUS}/{name}");
+    let record = latest_json(store, &[&topic], &store.request_budget()).await?.pop();
     let status = record.and_then(|it| JobStatus::deserialize(it.payload).ok());
     status.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, format!("there is no job {name}")))
 }

@@ -9,7 +9,7 @@ use aklight_store::reading::ReadScope;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::AuthenticatedStore;
 use crate::body::{DoneResponse, JsonBody};
@@ -84,8 +84,9 @@ async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem
     let latest: Vec<_> = store.latest(std::slice::from_ref(&alerts)).await?.into_iter().collect();
     let mut topics = Vec::new();
     store.blocking_read_latest(&latest, &mut |_, _, record| {
-        let alert: Value = serde_json::from_slice(record.payload).unwrap_or_default();
-        if alert["consumer"] == consumer && alert["state"] != "ok" {
+        let field = |name| aklight_common::json::text_field(record.payload, name);
+        if field("consumer").as_deref() == Some(consumer) && field("state").as_deref() != Some("ok")
+        {
             topics.push(record.topic.to_owned());
         }
     })?;

@@ -13,7 +13,6 @@ use aklight_common::record::Record;
 use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::record_json::{PayloadFormat, RecordList, RecordPage};
 use super::{Patterns, ReadContext, UnixMillis};
@@ -71,19 +70,17 @@ impl TryFrom<String> for FieldFilter {
 
 impl FieldFilter {
     fn matches(&self, payload: &[u8]) -> bool {
-        let payload: Option<Value> = serde_json::from_slice(payload).ok();
-        payload.is_some_and(|payload| {
-            payload[&self.field].as_str().is_some_and(|it| (it == self.text) != self.is_negated)
-        })
+        let text = aklight_common::json::text_field(payload, &self.field);
+        text.is_some_and(|text| (text == self.text) != self.is_negated)
     }
 }
 
 /// Whether each of the lowercase `words` occurs in the topic or the payload.
-fn contains_words(record: &Record<'_>, words: &str) -> bool {
+fn contains_words(record: &Record<'_>, words: &[String]) -> bool {
     words.is_empty() || {
         let text =
             format!("{} {}", record.topic, String::from_utf8_lossy(record.payload)).to_lowercase();
-        words.split_whitespace().all(|word| text.contains(word))
+        words.iter().all(|word| text.contains(word))
     }
 }
 
@@ -95,6 +92,7 @@ pub(crate) async fn handler(
     Query(query): Query<LastQuery>,
 ) -> Result<Response, Problem> {
     let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } = query;
+    let words = super::search_words(search.as_deref())?;
     let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
     let read = context.read(patterns.clone(), move |store, cancelled| {
         let mut latest = store.blocking_latest(&patterns)?;
@@ -105,7 +103,6 @@ pub(crate) async fn handler(
         if search.is_none() {
             latest.sort_unstable_by_key(|newest| Reverse(newest.time_us));
         }
-        let words = search.as_deref().unwrap_or_default().to_lowercase();
         let is_filtered = r#where.is_some() || !words.is_empty();
         // The key of a record is the index of its topic in `latest`.
         let (mut page, mut matching) = (RecordPage::new(limit.unwrap_or(usize::MAX)), 0);

@@ -1,16 +1,21 @@
 //! Reads the newest records of topics as JSON, for the routes that combine them into a view.
 
 use aklight_common::Pattern;
+use aklight_common::budget::Budget;
+use aklight_common::json::{parse_value, value_bytes};
 use aklight_consumer::status::STALE_AFTER_MS;
-use aklight_store::StoreHandle;
 use aklight_store::reading::{LatestRecord, ReadScope};
-use serde::Serialize;
-use serde_json::Value;
+use aklight_store::{StoreError, StoreHandle};
+use serde_json::{Value, json};
 
 use crate::problem::Problem;
 
+/// The records of one host or consumer may take this part of a budget, so that it cannot hide the others. With the default
+/// budget, that suffices for over 10,000 containers.
+const SOURCE_BUDGET_DIVISOR: usize = 8;
+
 /// A record whose payload is a JSON object.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct JsonRecord {
     pub(crate) topic: String,
     /// When a broker received it, in Unix milliseconds.
@@ -19,6 +24,13 @@ pub(crate) struct JsonRecord {
 }
 
 impl JsonRecord {
+    /// Returns an object with the three fields. Unlike serializing, it does not copy the payload.
+    pub(crate) fn into_value(self) -> Value {
+        let mut value = json!({ "topic": self.topic, "time": self.time });
+        value["payload"] = self.payload;
+        value
+    }
+
     /// Returns level `n` of the topic.
     pub(crate) fn level(&self, n: usize) -> &str {
         self.topic.split('/').nth(n).unwrap_or_default()
@@ -34,36 +46,72 @@ pub(crate) fn parse_patterns(patterns: &[&str]) -> Result<Vec<Pattern>, Problem>
     patterns.iter().map(|text| Pattern::new(text).map_err(Problem::bad_request)).collect()
 }
 
-/// Reads records, and leaves out those that are not a JSON object of at most `bytes_max` bytes. It blocks.
+/// Returns the name of the host or the consumer that has written a topic.
+fn source_of(topic: &str) -> Option<&str> {
+    let prefixes = ["metrics/docker/", "info/docker/", "consumers/", "deliveries/"];
+    prefixes.iter().find_map(|prefix| topic.strip_prefix(prefix))?.split('/').next()
+}
+
+/// Reads records, and leaves out those that are not a JSON object of at most `bytes_max` bytes, and those of a source that
+/// has used its part of the budget. It blocks.
+///
+/// # Errors
+/// When the records cannot be read, or exhaust the budget.
 pub(crate) fn read_json(
     store: &StoreHandle,
     latest: &[LatestRecord],
     bytes_max: usize,
+    budget: &Budget,
 ) -> Result<Vec<JsonRecord>, Problem> {
     let mut records = Vec::new();
+    let mut failure = None;
+    let mut source_bytes = foldhash::HashMap::<String, usize>::default();
+    let source_bytes_max = budget.bytes_left() / SOURCE_BUDGET_DIVISOR;
     store.blocking_read_latest(latest, &mut |_, _, record| {
-        let payload = Some(record.payload)
-            .filter(|it| it.len() <= bytes_max)
-            .and_then(|it| serde_json::from_slice(it).ok());
-        let record = |payload| JsonRecord {
-            topic: record.topic.to_owned(),
-            time: record.time_us / 1000,
-            payload,
-        };
-        records.extend(payload.filter(Value::is_object).map(record));
+        if failure.is_some() || record.payload.len() > bytes_max {
+            return;
+        }
+        if let Some(source) = source_of(record.topic) {
+            let bytes = source_bytes.entry(source.to_owned()).or_default();
+            *bytes += value_bytes(record.payload);
+            if *bytes > source_bytes_max {
+                return;
+            }
+        }
+
+        let topic = record.topic.to_owned();
+        match parse_value(record.payload, budget) {
+            Ok(Some(payload)) if payload.is_object() => {
+                records.push(JsonRecord { topic, time: record.time_us / 1000, payload });
+            }
+            Ok(_) => {}
+            Err(error) => {
+                failure = Some(format!(
+                    "the request was stopped at the record of {topic}, because {error}: check what that source sends"
+                ));
+            }
+        }
     })?;
-    Ok(records)
+
+    match failure {
+        Some(text) => Err(StoreError::Refused(text).into()),
+        None => Ok(records),
+    }
 }
 
 /// Returns the newest record of each matching topic, ordered by topic. It is meant for patterns with few topics.
 pub(crate) async fn latest_json(
     store: &StoreHandle,
     patterns: &[&str],
+    budget: &Budget,
 ) -> Result<Vec<JsonRecord>, Problem> {
-    let (store, patterns) = (store.clone(), parse_patterns(patterns)?);
+    let store = store.clone();
+    let patterns = parse_patterns(patterns)?;
+    let budget = budget.clone();
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     let read = aklight_store::spawn_blocking(move || {
-        let mut records = read_json(&store, &store.blocking_latest(&patterns)?, usize::MAX)?;
+        let latest = store.blocking_latest(&patterns)?;
+        let mut records = read_json(&store, &latest, usize::MAX, &budget)?;
         records.sort_unstable_by(|a, b| a.topic.cmp(&b.topic));
         Ok(records)
     });

@@ -38,7 +38,7 @@ use aklight_common::clock::SharedClock;
 use aklight_net::connection_limit::ConnectionLimiter;
 use aklight_net::response_budget::ResponseBudget;
 use aklight_store::StoreHandle;
-use aklight_store::account_semaphore::AccountSemaphore;
+use aklight_store::account_semaphore::{AccountPermit, AccountSemaphore};
 use aklight_store::history::HistoryReader;
 use aklight_store::reading::ReadScope;
 use axum::extract::{ConnectInfo, FromRequestParts};
@@ -80,6 +80,11 @@ impl ApiLimits {
         let reads = AccountSemaphore::new(CONCURRENT_READS_MAX, ACCOUNT_READS_MAX);
         Self { reads, response_budget: Arc::default(), streams }
     }
+
+    /// Waits for one of the few permits with which a request may hold many records in memory.
+    pub(crate) async fn acquire_read(&self, store: &StoreHandle) -> AccountPermit {
+        self.reads.acquire(store.principal().name()).await
+    }
 }
 
 /// What a request needs to read the log on behalf of its client.
@@ -111,7 +116,7 @@ impl ReadContext {
     {
         let (state, store) = (&self.state, self.store.clone());
         store.read_barrier(ReadScope::Patterns(&topics)).await?;
-        let permit = state.api.reads.acquire(store.principal().name()).await;
+        let permit = state.api.acquire_read(&store).await;
         // This future is dropped when the connection ends.
         let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
@@ -147,6 +152,20 @@ impl ReadContext {
         let body = self.state.api.response_budget.track(json.into(), self.conn.permit());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
+}
+
+/// The maximum number of words in a search. Each is compared with every topic.
+const SEARCH_WORDS_MAX: usize = 16;
+
+/// Returns the words of the parameter `search` in lowercase.
+pub(crate) fn search_words(search: Option<&str>) -> Result<Vec<String>, Problem> {
+    let words: Vec<_> =
+        search.unwrap_or_default().split_whitespace().map(str::to_lowercase).collect();
+    if words.len() > SEARCH_WORDS_MAX {
+        let text = format!("a search must have at most {SEARCH_WORDS_MAX} words");
+        return Err(Problem::bad_request(text));
+    }
+    Ok(words)
 }
 
 /// Returns the parsed pattern if the ACL allows reading at least one of its topics.

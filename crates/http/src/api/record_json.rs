@@ -212,26 +212,16 @@ fn put_record(
 /// Writes a payload: JSON as it is, everything else as a string. The payload `null` is written as a string, because
 /// `null` in a response means that there is no payload.
 fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
-    let is_embeddable = |value: &Value| !value.is_null() && is_within_depth(value, DEPTH_MAX);
-    let value = serde_json::from_slice(payload).ok().filter(is_embeddable);
-    match value {
-        // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but
-        // it would end a server-sent event.
-        Some(_) if memchr::memchr2(b'\n', b'\r', payload).is_none() => {
-            out.extend_from_slice(payload)
-        }
-        Some(_) => out.extend(payload.iter().filter(|byte| !matches!(byte, b'\n' | b'\r'))),
-        None => put_json(out, &Value::from(String::from_utf8_lossy(payload))),
-    }
-}
-
-/// Returns whether a value has at most `depth` levels of nesting.
-fn is_within_depth(value: &Value, depth: usize) -> bool {
-    let fits = |inner| is_within_depth(inner, depth - 1);
-    match value {
-        Value::Array(items) => depth > 0 && items.iter().all(fits),
-        Value::Object(fields) => depth > 0 && fields.values().all(fits),
-        _ => true,
+    let is_embeddable = payload.trim_ascii() != b"null"
+        && aklight_common::json::depth(payload).is_some_and(|depth| depth <= DEPTH_MAX);
+    // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but it would
+    // end a server-sent event.
+    if !is_embeddable {
+        put_json(out, &Value::from(String::from_utf8_lossy(payload)));
+    } else if memchr::memchr2(b'\n', b'\r', payload).is_none() {
+        out.extend_from_slice(payload);
+    } else {
+        out.extend(payload.iter().filter(|byte| !matches!(byte, b'\n' | b'\r')));
     }
 }
 

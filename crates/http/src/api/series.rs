@@ -52,15 +52,15 @@ pub(crate) async fn list(
     let pattern = Pattern::new(&r#match)
         .map_err(|error| Problem::bad_request(format!("'{match}' is not a pattern: {error}")))?;
     context.authorize_series(std::slice::from_ref(&pattern))?;
-    let (now_ms, words) =
-        (context.store.now_us() / 1000, search.unwrap_or_default().to_lowercase());
+    let now_ms = context.store.now_us() / 1000;
+    let words = super::search_words(search.as_deref())?;
     let from_ms = from.map_or(now_ms.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
     let is_listed = move |topic: &str, labels: Option<&Labels>| {
         let has_words = || {
             let text = format!("{topic} {}", labels.map(Labels::to_string).unwrap_or_default())
                 .to_lowercase()
                 .replace('"', "");
-            words.split_whitespace().all(|word| text.contains(&word.replace('"', "")))
+            words.iter().all(|word| text.contains(&word.replace('"', "")))
         };
         except.as_ref().is_none_or(|except| !except.matches(topic))
             && (words.is_empty() || has_words())

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::findings::{Diagnostics, check_brokers, examine, is_consumer_starting};
-use crate::api::latest::latest_json;
+use crate::api::latest::{JsonRecord, latest_json};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
@@ -58,11 +58,16 @@ pub(crate) async fn handler(
         return Ok(Json(DiagnosticsView { is_consumer_starting: false, findings }));
     }
 
+    let permit = state.api.acquire_read(&store).await;
+    let budget = store.request_budget();
     let last = async |patterns: &[&str]| {
-        latest_json(&store, patterns).await.map(|records| json!({ "now": now, "records": records }))
+        let records = latest_json(&store, patterns, &budget).await?;
+        let mut last = json!({ "now": now });
+        last["records"] = records.into_iter().map(JsonRecord::into_value).collect();
+        Ok::<_, Problem>(last)
     };
     let diagnostics = Diagnostics {
-        cluster,
+        cluster: cluster.clone(),
         is_insecure: state.config.is_insecure,
         requested_ms: query.client_ms,
         usage: last(&["metrics/docker/+/cost"]).await?,
@@ -72,10 +77,14 @@ pub(crate) async fn handler(
         deliveries: last(&["deliveries/+/+"]).await?,
     };
     findings.extend(examine(&diagnostics, &version));
+    let is_consumer_starting = is_consumer_starting(&diagnostics.consumers);
+    drop(diagnostics);
+    drop(permit);
+
     // A request that fails gives no finding, because the account may lack the permission for it.
     let mut metrics = series_metrics(&store).await.unwrap_or_default();
     // The last samples of a broker outlive it by some minutes.
-    let alive = diagnostics.cluster.brokers.iter().filter(|it| it.state == BrokerState::Alive);
+    let alive = cluster.brokers.iter().filter(|it| it.state == BrokerState::Alive);
     metrics.retain(|(broker, ..)| alive.clone().any(|it| it.id.to_string() == *broker));
     findings.extend(history::check_stores(&metrics));
     findings.extend(irregular_samples(&store).await.unwrap_or_default());
@@ -88,7 +97,6 @@ pub(crate) async fn handler(
             findings.extend(history::check_permissions(&accounts.collect()));
         }
     }
-    let is_consumer_starting = is_consumer_starting(&diagnostics.consumers);
     Ok(Json(DiagnosticsView { is_consumer_starting, findings }))
 }
 

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use axum::Json;
-use axum::extract::Query;
+use axum::extract::{Query, State};
 use serde::{Deserialize, Serialize};
 
 use super::topics::parse_pattern;
-use crate::AuthenticatedStore;
+use crate::api::search_words;
 use crate::problem::Problem;
+use crate::{AuthenticatedStore, SharedState};
 
 /// The maximum number of nodes in a response. A search finds the others.
 const NODES_MAX: usize = 500;
@@ -49,6 +50,7 @@ pub(crate) struct TopicNodes {
 #[cfg_attr(test, utoipa::path(get, path = "/messages/tree", params(TreeQuery),
     responses((status = 200, description = "The nodes, ordered by name", body = TopicNodes))))]
 pub(crate) async fn handler(
+    State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
     Query(TreeQuery { parent, search }): Query<TreeQuery>,
 ) -> Result<Json<TopicNodes>, Problem> {
@@ -56,17 +58,23 @@ pub(crate) async fn handler(
     if prefix.contains('+') {
         return Err(Problem::bad_request("parent must have no wildcard"));
     }
+    let words = search_words(search.as_deref())?;
+
+    let permit = state.api.acquire_read(&store).await;
     let topics = store.listed_topics(&parse_pattern(&format!("{prefix}#"))?).await?;
     let group = move || {
-        let (search, mut nodes) =
-            (search.unwrap_or_default().to_lowercase(), BTreeMap::<&str, TopicNode>::new());
+        // The permit is held until the work has ended, even if the client no longer waits for the response.
+        let _permit = permit;
+        let has_words = |topic: &str| {
+            let topic = topic.to_lowercase();
+            words.iter().all(|word| topic.contains(word))
+        };
+        let mut nodes = BTreeMap::<&str, TopicNode>::new();
         for (topic, records) in &topics {
             let Some(rest) = topic.strip_prefix(&prefix) else { continue };
             let name = match rest.find('/') {
-                Some(end) if search.is_empty() => &topic[..prefix.len() + end],
-                _ if search.split_whitespace().all(|word| topic.to_lowercase().contains(word)) => {
-                    topic
-                }
+                Some(end) if words.is_empty() => &topic[..prefix.len() + end],
+                _ if has_words(topic) => topic,
                 _ => continue,
             };
             let node = nodes.entry(name).or_default();

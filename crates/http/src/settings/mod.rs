@@ -87,10 +87,9 @@ async fn reported(
     if !matches!(kind, SettingKind::Channels | SettingKind::Rules) || !is_readable {
         return Ok(Vec::new());
     }
-    let (records, now_ms) = (
-        latest_json(store, &["consumers/+", "consumers/+/settings"]).await?,
-        store.now_us() / 1000,
-    );
+    let patterns = ["consumers/+", "consumers/+/settings"];
+    let records = latest_json(store, &patterns, &store.request_budget()).await?;
+    let now_ms = store.now_us() / 1000;
     let mut views = Vec::new();
     for status in records.iter().filter(|it| it.is_active_consumer(now_ms)) {
         let (id, topic) = (status.level(1), format!("{}/settings", status.topic));
@@ -152,9 +151,11 @@ async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<Setti
 #[cfg_attr(test, utoipa::path(get, path = "/settings/{kind}", params(KindPath),
     responses((status = 200, description = "The settings, ordered by name", body = Settings))))]
 pub(crate) async fn list(
+    State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
     Path(KindPath { kind }): Path<KindPath>,
 ) -> Result<Json<Settings>, Problem> {
+    let _permit = state.api.acquire_read(&store).await;
     Ok(Json(Settings { settings: all_of_kind(&store, kind).await? }))
 }
 
@@ -218,13 +219,15 @@ pub(crate) async fn put(
     let checked_name = name.clone();
     let checked = Value::from(fields.clone());
     // Compiling a rule is as expensive as a query.
+    let clock = state.clock.clone();
     let check = store.query("http", move |_| {
-        validate::check(kind, &checked_name, &checked, &state.clock).map_err(Problem::from)
+        validate::check(kind, &checked_name, &checked, &clock).map_err(Problem::from)
     });
     check.await?;
     if kind == SettingKind::Targets {
         let host = fields.get("host").and_then(Value::as_str).unwrap_or_default();
-        let hosts = latest_json(&store, &["metrics/docker/+/cpu"]).await?;
+        let _permit = state.api.acquire_read(&store).await;
+        let hosts = latest_json(&store, &["metrics/docker/+/cpu"], &store.request_budget()).await?;
         if !hosts.iter().any(|record| record.level(2) == host) {
             return Err(FieldError::new(
                 "host",

@@ -11,8 +11,10 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use aklight_common::budget::Budget;
+use aklight_common::json::parse_value;
 use aklight_common::queue::{QueueName, QueueSettings, QueueView, VISIBILITY_TIMEOUT_MS_MAX};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::error::{SqsError, SqsErrorCode};
 use super::names;
@@ -149,13 +151,18 @@ pub(super) fn unknown_attribute(attribute: &str) -> SqsError {
     SqsError::new(SqsErrorCode::InvalidAttributeName, format!("Unknown Attribute {attribute}."))
 }
 
+/// The memory for a parsed redrive policy, in bytes. It has two fields.
+const POLICY_BYTES_MAX: usize = 64 << 10;
+
 /// Returns the dead-letter queue and the number of attempts, or `None` if the policy is empty.
 fn parse_redrive_policy(
     queue: &QueueName,
     text: &str,
 ) -> Result<Option<(QueueName, u32)>, SqsError> {
     let invalid = |reason: &str| SqsError::invalid_value("RedrivePolicy", text, reason);
-    let policy: Value = serde_json::from_str(text).unwrap_or_default();
+    let policy = parse_value(text.as_bytes(), &Budget::from_bytes(POLICY_BYTES_MAX))
+        .map_err(|_| invalid("The policy is too large"))?
+        .unwrap_or_default();
     if text.is_empty() || policy == json!({}) {
         return Ok(None);
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, Pattern};
-use serde_json::Value;
 
 use crate::error::StoreError;
 use crate::partition::offset_ranges::OffsetRanges;
@@ -83,8 +82,8 @@ fn state_records(
 
 /// Whether a record clears its state topic: it is empty, it ends an alert, or it marks a consumer as forgotten.
 fn is_final(record: &Record<'_>) -> bool {
-    let has_ended = |value: Value| matches!(value["state"].as_str(), Some("ok" | "forgotten"));
-    record.payload.is_empty() || serde_json::from_slice(record.payload).is_ok_and(has_ended)
+    let state = aklight_common::json::text_field(record.payload, "state");
+    record.payload.is_empty() || matches!(state.as_deref(), Some("ok" | "forgotten"))
 }
 
 /// Removes all but the newest retained entry of the matching topics in these partitions, on all replicas. Returns the time

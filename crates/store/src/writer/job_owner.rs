@@ -31,10 +31,12 @@ pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), St
         return Ok(());
     }
     // serde would also read a struct from an array, and this one has other positions than the server's.
-    let is_object = |value: serde_json::Value| value["job"].is_object();
-    let parsed = serde_json::from_slice::<JobRecord>(record.payload)
-        .ok()
-        .filter(|_| serde_json::from_slice(record.payload).is_ok_and(is_object));
+    let job = aklight_common::json::field(record.payload, "job");
+    let parsed = if job.is_some_and(|job| job.get().starts_with('{')) {
+        serde_json::from_slice::<JobRecord>(record.payload).ok()
+    } else {
+        None
+    };
     // A job without an owner has the permissions of the server.
     let owner = parsed.and_then(|it| it.job.owner);
     let required =

@@ -27,6 +27,7 @@ TEXTS = {
     "growing template": '{{$x := "aaaaaaaa"}}{{range 40}}{{$x = print $x $x}}{{end}}',
     "long sum": "1+" * 10_000 + "1",
     "long list": f"{OWN}/#," * 4000 + OWN,
+    "many objects": json.dumps({"error": [{"": 0}] * 100_000}),
     "many fields": json.dumps({f"f{number}": 1 for number in range(2000)}),
     "long regex": '{job=~"' + ".*" * 7000 + 'x"}',
     "growing regex": '{job=~"((a{100}){100}){100}"}',

@@ -8,6 +8,7 @@ mod status;
 use std::collections::BTreeMap;
 
 use aklight_common::Pattern;
+use aklight_common::budget::Budget;
 use aklight_common::topic::unescape;
 use aklight_store::StoreHandle;
 use aklight_store::reading::LatestRecord;
@@ -122,6 +123,7 @@ pub(crate) async fn handler(
             "hosts and containers must be at most {LIMIT_MAX}"
         )));
     }
+    super::search_words(query.search.as_deref())?;
     let host = query.host.as_deref().unwrap_or("+");
     let patterns =
         parse_patterns(&[&format!("metrics/docker/{host}/#"), &format!("info/docker/{host}/#")])?;
@@ -155,8 +157,10 @@ fn load(
     store: &StoreHandle,
     latest: &[LatestRecord],
     entities: &mut Entities,
+    budget: &Budget,
 ) -> Result<(), Problem> {
-    for JsonRecord { topic, time, mut payload } in read_json(store, latest, PAYLOAD_BYTES_MAX)? {
+    let records = read_json(store, latest, PAYLOAD_BYTES_MAX, budget)?;
+    for JsonRecord { topic, time, mut payload } in records {
         if let Some((host, container, metric)) = split_topic(&topic)
             && let Some(entity) = entities.get_mut(&(host.to_owned(), container.to_owned()))
             && entity.metrics.len() < METRICS_MAX
@@ -204,9 +208,10 @@ fn build(
                 || sorted_metric == Some(metric)
         })
     });
-    load(store, &first, &mut entities)?;
+    let budget = store.request_budget();
+    load(store, &first, &mut entities, &budget)?;
     remove_deleted(&mut entities);
-    add_alerts(store, &mut entities)?;
+    add_alerts(store, &mut entities, &budget)?;
     entities.values_mut().for_each(|entity| entity.evaluate(now));
     count_containers(&mut entities);
 
@@ -234,7 +239,7 @@ fn build(
                 && keys.iter().any(|key| key.0 == host && key.1 == container)
         })
     });
-    load(store, &others, &mut selected)?;
+    load(store, &others, &mut selected, &budget)?;
     for mut entity in keys.iter().filter_map(|key| selected.remove(key)) {
         entity.evaluate(now);
         if entity.container.is_empty() { &mut hosts } else { &mut containers }.items.push(entity);
@@ -254,13 +259,17 @@ fn remove_deleted(entities: &mut Entities) {
     });
 }
 
-fn add_alerts(store: &StoreHandle, entities: &mut Entities) -> Result<(), Problem> {
+fn add_alerts(
+    store: &StoreHandle,
+    entities: &mut Entities,
+    budget: &Budget,
+) -> Result<(), Problem> {
     let patterns = parse_patterns(&["alerts/#"])?;
     if !patterns.iter().any(|pattern| store.may_read_any(pattern)) {
         return Ok(());
     }
-    let alerts =
-        read_json(store, &store.blocking_latest(&patterns)?, PAYLOAD_BYTES_MAX)?.into_iter();
+    let alerts = read_json(store, &store.blocking_latest(&patterns)?, PAYLOAD_BYTES_MAX, budget)?
+        .into_iter();
     for alert in alerts.map(|record| record.payload).filter(|alert| alert["state"] == "firing") {
         // The alert of a PromQL rule names its host and its container in labels. An exporter's instance has a port.
         let label = |name: &str| alert["labels"][name].as_str().unwrap_or_default();
