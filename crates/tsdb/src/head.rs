@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::iter::Sum;
-use std::ops::{AddAssign, Bound, SubAssign};
+use std::ops::{AddAssign, Bound, RangeInclusive, SubAssign};
 use std::sync::Arc;
 
 use aklight_common::labels::{self, Labels};
@@ -113,6 +113,18 @@ pub struct HeadSeries {
     seen_minute: u32,
     /// The highest time of a sample, even if that sample was flushed.
     pub newest_ms: i64,
+    /// The lowest and the highest time of the samples since the last call of [`Head::take_appended`].
+    appended_min_ms: i64,
+    appended_max_ms: i64,
+}
+
+/// A series that has new samples.
+#[derive(Debug, Clone)]
+pub struct AppendedSeries {
+    /// Its labels.
+    pub labels: Labels,
+    /// The lowest and the highest time of the new samples, in Unix milliseconds.
+    pub times: RangeInclusive<i64>,
 }
 
 #[derive(Default)]
@@ -142,7 +154,7 @@ const fn minute(ms: i64) -> u32 {
 
 impl HeadSeries {
     /// Returns the chunks that may have samples in a range, in the order in which they were written.
-    pub fn chunks(&self, range: &SelectRange) -> impl Iterator<Item = Arc<HeadChunk>> {
+    pub fn chunks(&self, range: &SelectRange) -> impl DoubleEndedIterator<Item = Arc<HeadChunk>> {
         let is_needed =
             |chunk: &HeadChunk| chunk.count > 0 && range.overlaps(chunk.min_ms, chunk.max_ms);
         let newest = |chunk: &HeadChunk| {
@@ -212,6 +224,8 @@ impl Head {
             frozen: 0,
             seen_minute: 0,
             newest_ms: i64::MIN,
+            appended_min_ms: i64::MAX,
+            appended_max_ms: i64::MIN,
         });
         ids.insert_unique(hash, id, |id| hasher.hash_one(series[*id as usize].labels.encoded()));
         for (name, value) in labels::decode(encoded) {
@@ -259,10 +273,26 @@ impl Head {
         self.new.disk_bytes += bytes;
         self.new_samples += 1;
         series.newest_ms = series.newest_ms.max(ms);
+        series.appended_min_ms = series.appended_min_ms.min(ms);
+        series.appended_max_ms = series.appended_max_ms.max(ms);
         if series.open.count >= CHUNK_SAMPLES_MAX {
             series.close_chunk();
         }
         true
+    }
+
+    /// Returns the series that have got samples since the last call.
+    pub fn take_appended(&mut self) -> Vec<AppendedSeries> {
+        let mut appended = Vec::new();
+        for series in &mut self.series {
+            let min_ms = std::mem::replace(&mut series.appended_min_ms, i64::MAX);
+            let max_ms = std::mem::replace(&mut series.appended_max_ms, i64::MIN);
+            if min_ms <= max_ms {
+                appended
+                    .push(AppendedSeries { labels: series.labels.clone(), times: min_ms..=max_ms });
+            }
+        }
+        appended
     }
 
     /// Records that blocks have samples which were not appended to this head.

@@ -32,9 +32,9 @@ use std::io;
 pub use block::{BLOCK_SUFFIX, BlockCache, BlockMeta};
 pub use compaction::{CompactedBlock, Compaction};
 pub use export::SeriesExporter;
-pub use head::SeriesSize;
+pub use head::{AppendedSeries, SeriesSize};
 pub use index::LabelMatcher;
-pub use samples::{SampleValue, Samples};
+pub use samples::{HashedSample, SampleValue, Samples};
 pub use select::{DECODED_BYTES_MAX, SelectRange, SelectedSeries, SeriesChunks, SeriesSet};
 pub use tsdb::{Appender, Manifest, Tsdb, TsdbStats};
 

@@ -3,6 +3,9 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
+
 /// Samples of one series, in columns.
 #[derive(Debug, Clone, Default)]
 pub struct Samples {
@@ -25,6 +28,26 @@ pub enum SampleValue<'a> {
     Object(&'a [u8]),
 }
 
+impl SampleValue<'_> {
+    /// Returns the bits of a number, or a hash of an object that is the same on every host.
+    #[must_use]
+    pub fn stable_hash(self) -> u64 {
+        match self {
+            Self::Number(bits) => bits,
+            Self::Object(object) => XxHash64::oneshot(0, object),
+        }
+    }
+}
+
+/// What is needed to compare a sample with another. Unlike the sample, it has a fixed size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HashedSample {
+    /// The time in Unix milliseconds.
+    pub ms: i64,
+    /// The [`SampleValue::stable_hash`].
+    pub value_hash: u64,
+}
+
 impl Samples {
     fn resolve(&self, value: f64) -> SampleValue<'_> {
         if self.objects.is_empty() {
@@ -38,6 +61,11 @@ impl Samples {
     #[must_use]
     pub fn value_at(&self, ms: i64) -> Option<SampleValue<'_>> {
         self.iter().find(|(time, _)| *time == ms).map(|(_, value)| self.resolve(value))
+    }
+
+    pub(crate) fn hashed(&self, index: usize) -> HashedSample {
+        let value_hash = self.resolve(self.values[index]).stable_hash();
+        HashedSample { ms: self.times[index], value_hash }
     }
 
     /// Returns the time and the value of each sample.
@@ -82,6 +110,16 @@ impl Samples {
             ms == first_ms
         });
         (self.times, self.values) = samples.into_iter().unzip();
+    }
+
+    /// Removes the samples outside a range, so that they need not be sorted.
+    pub(crate) fn retain_unordered(&mut self, range: &RangeInclusive<i64>) {
+        if self.times.iter().all(|ms| range.contains(ms)) {
+            return;
+        }
+        let mut times = self.times.iter();
+        self.values.retain(|_| times.next().is_some_and(|ms| range.contains(ms)));
+        self.times.retain(|ms| range.contains(ms));
     }
 
     /// Removes the samples outside a range. They must be ordered by time.

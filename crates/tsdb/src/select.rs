@@ -184,8 +184,8 @@ impl SelectedSeries {
                 _ => {}
             }
         }
+        head.retain_unordered(&range.times);
         head.normalize();
-        head.retain(&range.times);
         // The head is divided into days. Otherwise one late sample would make it overlap every chunk since then.
         for indexes in days(&head.times) {
             let info = ChunkInfo {
@@ -297,16 +297,18 @@ impl SelectedSeries {
     /// # Errors
     /// When a block cannot be read.
     pub fn last(&self, range: &RangeInclusive<i64>) -> Result<Samples, TsdbError> {
-        let (chunks, mut samples) = (self.chunks(range)?, Samples::default());
-        for index in (0..chunks.infos.len()).rev() {
-            chunks.decode(index, &mut samples)?;
-            samples.retain(range);
-            if let Some(&ms) = samples.times.last() {
-                samples.retain(&(ms..=ms));
-                break;
+        self.chunks(range)?.last(range)
+    }
+
+    /// Returns the time of [`Self::last`].
+    pub(crate) fn last_ms(&self, range: &RangeInclusive<i64>) -> Result<Option<i64>, TsdbError> {
+        let mut chunks = self.chunks(range)?;
+        for (.., source) in &mut chunks.sources {
+            if let ChunkSource::Block(_, chunk) = source {
+                chunk.omit_values();
             }
         }
-        Ok(samples)
+        Ok(chunks.last(range)?.times.pop())
     }
 }
 
@@ -333,6 +335,19 @@ impl SeriesChunks<'_> {
         }
         out.clear();
         self.append(sources, out)
+    }
+
+    fn last(&self, range: &RangeInclusive<i64>) -> Result<Samples, TsdbError> {
+        let mut samples = Samples::default();
+        for index in (0..self.infos.len()).rev() {
+            self.decode(index, &mut samples)?;
+            samples.retain(range);
+            if let Some(&ms) = samples.times.last() {
+                samples.retain(&(ms..=ms));
+                break;
+            }
+        }
+        Ok(samples)
     }
 
     fn decoded_bytes(&self, sources: Range<usize>) -> usize {

@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::block::{BLOCK_SUFFIX, Block, BlockCache, BlockDir, BlockMeta, BlockWriter, ChunkMeta};
 use crate::compaction::{CompactedBlock, Compaction, check_cancelled, due_blocks};
-use crate::head::{Head, IndexKey, SeriesSize};
+use crate::head::{AppendedSeries, Head, IndexKey, SeriesSize};
 use crate::head_chunk::HeadChunk;
 use crate::index::{CandidateSeries, LabelMatcher};
-use crate::samples::{SampleValue, Samples};
+use crate::samples::{HashedSample, SampleValue, Samples};
 use crate::select::{SelectRange, SelectedSeries, SeriesPart, SeriesSet, days};
 use crate::{DAY_MS, TOPIC, TsdbError};
 
@@ -88,6 +88,10 @@ pub struct TsdbStats {
     pub block_samples: u64,
 }
 
+/// The number of the head's chunks that one search of an [`Appender`] decodes. More overlap a time only if thousands of
+/// samples of the series have arrived out of order.
+const APPENDER_CHUNKS_MAX: usize = 2;
+
 /// A record whose samples are only in the head.
 #[derive(Clone, Copy)]
 struct UnflushedRecord {
@@ -111,6 +115,9 @@ struct TsdbState {
 /// A store of time series.
 pub struct Tsdb {
     dir: Arc<BlockDir>,
+    /// Held by an [`Appender`], and by whoever must see only whole records. It is taken before `state`.
+    append_lock: RwLock<()>,
+    /// Writers of the log need this lock, so it is never held while samples are decoded or files are read.
     state: RwLock<TsdbState>,
     conflicts: Arc<ConflictCounts>,
 }
@@ -118,6 +125,9 @@ pub struct Tsdb {
 /// Appends the samples of consecutive records. Queries wait until it is dropped, so they see whole records.
 pub struct Appender<'a> {
     state: RwLockWriteGuard<'a, TsdbState>,
+    _append_guard: RwLockWriteGuard<'a, ()>,
+    /// The store gets it at the end. A manifest that is taken during a search must not skip the current record.
+    next_offset: u64,
     record: UnflushedRecord,
     conflicts: &'a ConflictCounts,
 }
@@ -141,16 +151,14 @@ impl SeriesLookup {
 }
 
 impl TsdbState {
-    fn lookup(&self, encoded: &str, range: &SelectRange) -> SeriesLookup {
-        SeriesLookup {
-            blocks: self.blocks_in(range).cloned().collect(),
-            chunks: self
-                .head
-                .get(encoded)
-                .into_iter()
-                .flat_map(|series| series.chunks(range))
-                .collect(),
+    /// Takes the last `chunks_max` of the head's chunks that overlap the range.
+    fn lookup(&self, encoded: &str, range: &SelectRange, chunks_max: usize) -> SeriesLookup {
+        let mut chunks = Vec::new();
+        if let Some(series) = self.head.get(encoded) {
+            chunks.extend(series.chunks(range).rev().take(chunks_max));
+            chunks.reverse();
         }
+        SeriesLookup { blocks: self.blocks_in(range).cloned().collect(), chunks }
     }
 
     fn blocks_in(&self, range: &SelectRange) -> impl Iterator<Item = &Arc<Block>> {
@@ -179,13 +187,13 @@ impl TsdbState {
 impl Appender<'_> {
     /// Returns the offset of the next record that the store needs.
     #[must_use]
-    pub fn next_offset(&self) -> u64 {
-        self.state.next_offset
+    pub const fn next_offset(&self) -> u64 {
+        self.next_offset
     }
 
     /// Records that the records before `offset` have no further samples.
     pub fn advance(&mut self, offset: u64) {
-        self.state.next_offset = self.state.next_offset.max(offset);
+        self.next_offset = self.next_offset.max(offset);
     }
 
     /// Begins the samples of the record at `offset`, which has arrived at `time_ms`.
@@ -214,23 +222,69 @@ impl Appender<'_> {
         self.push(labels, ms, SampleValue::Object(object));
     }
 
-    /// Like [`Tsdb::samples`].
-    ///
-    /// # Errors
-    /// When a block cannot be read.
-    pub fn samples(&self, labels: &str, times: RangeInclusive<i64>) -> Result<Samples, TsdbError> {
-        self.state.lookup(labels, &times.clone().into()).find(labels)?.samples(&times)
+    /// Returns the highest time of a series, if it is in the head.
+    #[must_use]
+    pub fn newest_ms(&self, labels: &str) -> Option<i64> {
+        self.state.head.get(labels).map(|series| series.newest_ms)
     }
 
-    /// Returns the last sample of a series in a range.
+    /// Returns the samples of a series in a range. In the head, only the last few chunks that overlap it are searched.
     ///
     /// # Errors
     /// When a block cannot be read.
-    pub fn last(&self, labels: &str, times: RangeInclusive<i64>) -> Result<Samples, TsdbError> {
-        let newest_ms = self.state.head.get(labels).map(|series| series.newest_ms);
-        let from_ms = newest_ms.filter(|ms| times.contains(ms)).unwrap_or(*times.start());
-        let range = SelectRange { times: from_ms..=*times.end(), is_last_only: true };
-        self.state.lookup(labels, &range).find(labels)?.last(&range.times)
+    pub fn samples(
+        &mut self,
+        labels: &str,
+        times: RangeInclusive<i64>,
+    ) -> Result<Samples, TsdbError> {
+        self.search(labels, &times.clone().into(), |series| series.samples(&times))
+    }
+
+    /// Returns the last of [`Self::samples`].
+    ///
+    /// # Errors
+    /// When a block cannot be read.
+    pub fn last(&mut self, labels: &str, times: RangeInclusive<i64>) -> Result<Samples, TsdbError> {
+        let range = self.range_of_last(labels, &times);
+        self.search(labels, &range, |series| series.last(&range.times))
+    }
+
+    /// Returns the time of [`Self::last`], and decodes no values from blocks.
+    ///
+    /// # Errors
+    /// When a block cannot be read.
+    pub fn last_ms(
+        &mut self,
+        labels: &str,
+        times: RangeInclusive<i64>,
+    ) -> Result<Option<i64>, TsdbError> {
+        let range = self.range_of_last(labels, &times);
+        self.search(labels, &range, |series| series.last_ms(&range.times))
+    }
+
+    fn range_of_last(&self, labels: &str, times: &RangeInclusive<i64>) -> SelectRange {
+        let newest_ms = self.newest_ms(labels).filter(|ms| times.contains(ms));
+        SelectRange {
+            times: newest_ms.unwrap_or(*times.start())..=*times.end(),
+            is_last_only: true,
+        }
+    }
+
+    /// A client can cause a search with each sample, so its cost must not grow with the series.
+    fn search<T>(
+        &mut self,
+        labels: &str,
+        range: &SelectRange,
+        read: impl FnOnce(SelectedSeries) -> Result<T, TsdbError>,
+    ) -> Result<T, TsdbError> {
+        let lookup = self.state.lookup(labels, range, APPENDER_CHUNKS_MAX);
+        RwLockWriteGuard::unlocked(&mut self.state, || read(lookup.find(labels)?))
+    }
+}
+
+impl Drop for Appender<'_> {
+    fn drop(&mut self) {
+        self.state.next_offset = self.next_offset;
     }
 }
 
@@ -240,6 +294,7 @@ impl Tsdb {
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf, cache: Arc<BlockCache>) -> Self {
         Self {
             dir: Arc::new(BlockDir { disk, path, cache, open_remote: None }),
+            append_lock: RwLock::default(),
             state: RwLock::default(),
             conflicts: Arc::default(),
         }
@@ -271,6 +326,7 @@ impl Tsdb {
 
     /// Replaces the content of the store by the blocks of a manifest. A missing file is reported when it is read.
     pub fn restore(&self, manifest: &Manifest) {
+        let _append_guard = self.append_lock.write();
         let mut state = self.state.write();
         state.set_blocks(manifest.blocks.iter().map(|meta| Block::new(&self.dir, *meta)).collect());
         let generation = state.head.generation + 1;
@@ -319,8 +375,12 @@ impl Tsdb {
 
     /// Locks the store for appending.
     pub fn appender(&self) -> Appender<'_> {
+        let append_guard = self.append_lock.write();
+        let state = self.state.write();
         Appender {
-            state: self.state.write(),
+            next_offset: state.next_offset,
+            state,
+            _append_guard: append_guard,
             record: UnflushedRecord { offset: 0, time_ms: 0 },
             conflicts: &self.conflicts,
         }
@@ -329,6 +389,12 @@ impl Tsdb {
     /// Returns the active series of a topic.
     pub fn active_series(&self, topic: &str) -> SeriesSize {
         self.read_briefly().head.active_by_topic.get(topic).copied().unwrap_or_default()
+    }
+
+    /// Returns the active series of all topics that begin with a prefix. It visits every topic.
+    pub fn active_series_with_prefix(&self, prefix: &str) -> SeriesSize {
+        let by_topic = &self.read_briefly().head.active_by_topic;
+        by_topic.iter().filter(|(topic, _)| topic.starts_with(prefix)).map(|(_, size)| *size).sum()
     }
 
     /// Returns the highest time of a series in the head, if the series is active.
@@ -361,8 +427,76 @@ impl Tsdb {
     /// # Errors
     /// When a block cannot be read.
     pub fn samples(&self, labels: &str, times: RangeInclusive<i64>) -> Result<Samples, TsdbError> {
-        let lookup = self.state.read().lookup(labels, &times.clone().into());
-        lookup.find(labels)?.samples(&times)
+        self.find(labels, &times)?.samples(&times)
+    }
+
+    /// Returns the samples that a series has at some times, which must be ascending. Only the chunks with these times are
+    /// decoded, one at a time. So the memory does not depend on how much the series has between them.
+    ///
+    /// # Errors
+    /// When a block cannot be read, or the budget is exhausted.
+    pub fn hashed_samples_at(
+        &self,
+        labels: &str,
+        times: &[i64],
+        budget: &Budget,
+    ) -> Result<Vec<HashedSample>, TsdbError> {
+        let (Some(&first_ms), Some(&last_ms)) = (times.first(), times.last()) else {
+            return Ok(Vec::new());
+        };
+        let range = first_ms..=last_ms;
+        let series = self.find(labels, &range)?;
+        let chunks = series.chunks(&range)?;
+
+        let mut found = Vec::new();
+        let mut decoded = Samples::default();
+        for (index, info) in chunks.infos.iter().enumerate() {
+            let start = times.partition_point(|ms| *ms < info.first_ms);
+            let end = times.partition_point(|ms| *ms <= info.last_ms);
+            if start == end {
+                continue;
+            }
+            budget.check()?;
+            chunks.decode(index, &mut decoded)?;
+            let indexes =
+                times[start..end].iter().filter_map(|ms| decoded.times.binary_search(ms).ok());
+            found.extend(indexes.map(|index| decoded.hashed(index)));
+        }
+        Ok(found)
+    }
+
+    /// Returns the first `count_max` samples that a series has in a range.
+    ///
+    /// # Errors
+    /// When a block cannot be read, or the budget is exhausted.
+    pub fn first_hashed_samples(
+        &self,
+        labels: &str,
+        times: &RangeInclusive<i64>,
+        count_max: usize,
+        budget: &Budget,
+    ) -> Result<Vec<HashedSample>, TsdbError> {
+        let series = self.find(labels, times)?;
+        let chunks = series.chunks(times)?;
+
+        let mut found = Vec::new();
+        let mut decoded = Samples::default();
+        for index in 0..chunks.infos.len() {
+            if found.len() == count_max {
+                break;
+            }
+            budget.check()?;
+            chunks.decode(index, &mut decoded)?;
+            decoded.retain(times);
+            let count = decoded.times.len().min(count_max - found.len());
+            found.extend((0..count).map(|index| decoded.hashed(index)));
+        }
+        Ok(found)
+    }
+
+    fn find(&self, labels: &str, times: &RangeInclusive<i64>) -> Result<SelectedSeries, TsdbError> {
+        let lookup = self.state.read().lookup(labels, &times.clone().into(), usize::MAX);
+        lookup.find(labels)
     }
 
     /// Whether the head is found to have another value for a series at a time. The search is short, and may miss one among
@@ -396,6 +530,11 @@ impl Tsdb {
         std::mem::take(&mut self.conflicts.0.lock())
     }
 
+    /// Returns the series in the head that have got samples since the last call.
+    pub fn take_appended(&self) -> Vec<AppendedSeries> {
+        self.state.write().head.take_appended()
+    }
+
     /// Locks the state for a lookup. Unlike `read`, it does not queue behind an appender that waits for a query.
     fn read_briefly(&self) -> RwLockReadGuard<'_, TsdbState> {
         self.state.read_recursive()
@@ -418,6 +557,7 @@ impl Tsdb {
         let blocks: Vec<_> = loop {
             let generation = self.read_briefly().head.generation;
             let ids = self.match_head(matchers, &budget)?;
+            let _append_guard = self.append_lock.read();
             let state = self.state.read();
             if state.head.generation != generation {
                 continue;
@@ -579,6 +719,7 @@ impl Tsdb {
     /// When the disk fails or is full, or `is_cancelled` returns true. The samples then stay in the head.
     pub fn flush(&self, now_ms: i64, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
         let mut series = {
+            let _append_guard = self.append_lock.read();
             let mut state = self.state.write();
             if state.first_unflushed.is_none() {
                 return Ok(());

@@ -62,7 +62,7 @@ pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
 pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Finding {
     let problem = match reason {
         "conflict" => {
-            "samples that are not in the history, which has another value for their time: check whether two senders use this name, and give the records a key"
+            "samples that are not in the history, which has another value for their time: check whether two senders use this name, and give the records the same key"
         }
         "expired" => {
             "records that are older than the history's retention: check the sender's clock"

@@ -20,7 +20,7 @@ use aklight_common::sample::{Value, is_stale};
 use aklight_common::series::{
     self, LABELS_BYTES_MAX, MetricMetadata, MetricType, RecordHeader, RecordWriter,
 };
-use aklight_tsdb::{DAY_MS, SampleValue, Samples, Tsdb};
+use aklight_tsdb::{DAY_MS, SampleValue, Tsdb};
 use foldhash::quality::RandomState;
 use foldhash::{HashMap, HashMapExt, HashSet};
 
@@ -31,6 +31,7 @@ use crate::series::decode::{TIME_WINDOW_MS, kind_of};
 use crate::series::limits::{
     NewSample, SampleOutcome, SeriesReservation, SeriesSource, StoredState,
 };
+use crate::series::queries::StoredSeries;
 use crate::series::{KIND, METADATA_FIELD, TOPIC, kind, put_field_key, put_series_key};
 use crate::store::Store;
 use crate::writer::authorize_topic;
@@ -77,6 +78,9 @@ pub struct RejectedPoints {
     names_by_reason: BTreeMap<String, Vec<String>>,
 }
 
+/// The [`SampleValue::stable_hash`] of stored values, by their time in Unix milliseconds.
+type ValueHashes = HashMap<i64, u64>;
+
 /// The records of one source.
 struct SourceRecords {
     job: String,
@@ -105,19 +109,41 @@ impl SourceRecords {
         }
     }
 
-    /// Adds the stored samples of a series that may have the time of a point to `stored`. Returns whether the series is
-    /// active.
-    fn find_stored(&self, key: &str, points: &[Point], stored: &mut Vec<Samples>) -> bool {
-        let stores = || self.partitions.iter().map(|partition| &partition.series().tsdb);
-        let newest_ms =
-            self.active_partitions.iter().filter_map(|it| it.series().tsdb.newest_ms(key)).max();
-        let until_ms = newest_ms.unwrap_or_default().max(self.untracked_until_ms);
-        let times = points.iter().map(|point| point.ms).filter(|ms| (1..=until_ms).contains(ms));
-        if let Some((min, max)) = times.clone().min().zip(times.max()) {
-            // A sample that cannot be compared is stored again, which changes nothing.
-            stored.extend(stores().filter_map(|tsdb| tsdb.samples(key, min..=max).ok()));
+    /// Adds the values that a series has at the times of points to `stored`. Returns whether the series is active.
+    fn find_stored(
+        &self,
+        key: &str,
+        points: &[Point],
+        remote: &RemoteSeries,
+        budget: &Budget,
+        stored: &mut ValueHashes,
+    ) -> bool {
+        let remote = remote.stored.get(key);
+        if let Some(StoredSeries { samples, .. }) = remote {
+            for point in points {
+                if let Ok(index) = samples.binary_search_by_key(&point.ms, |sample| sample.ms) {
+                    stored.entry(point.ms).or_insert(samples[index].value_hash);
+                }
+            }
         }
-        newest_ms.is_some()
+
+        let newest_ms = self
+            .active_partitions
+            .iter()
+            .filter_map(|partition| partition.series().tsdb.newest_ms(key))
+            .max();
+        let until_ms = newest_ms.unwrap_or_default().max(self.untracked_until_ms);
+        let mut times: Vec<_> =
+            points.iter().map(|point| point.ms).filter(|ms| (1..=until_ms).contains(ms)).collect();
+        times.sort_unstable();
+        for partition in &self.partitions {
+            // A sample that cannot be compared is stored again, which changes nothing.
+            let samples = partition.series().tsdb.hashed_samples_at(key, &times, budget);
+            for sample in samples.unwrap_or_default() {
+                stored.entry(sample.ms).or_insert(sample.value_hash);
+            }
+        }
+        newest_ms.is_some() || remote.is_some_and(|series| series.is_active)
     }
 }
 
@@ -268,28 +294,26 @@ impl SampleBatch {
         self.field.clear();
         series::put_field(&mut self.field, labels.iter().copied());
         for points in points.chunk_by(|one, next| kind_of(&one.value) == kind_of(&next.value)) {
-            let (source, mut stored) = (&self.sources[self.current], Vec::new());
+            let source = &self.sources[self.current];
             let own_kind = kind_of(&points[0].value);
             let other_kind = if own_kind == kind::NUMBER { kind::HISTOGRAM } else { kind::NUMBER };
             if self.is_lookup {
-                let times = points
-                    .iter()
-                    .fold((i64::MAX, 1), |(min, max), it| (min.min(it.ms.max(1)), max.max(it.ms)));
-                for kind in [other_kind, own_kind]
-                    .into_iter()
-                    .filter(|_| !source.remote_partitions.is_empty())
-                {
-                    put_series_key(&mut self.key, labels, &source.topic, kind);
-                    self.remote.add_series(&source.remote_partitions, &self.key, times);
+                if !source.remote_partitions.is_empty() {
+                    let times: Vec<_> = points.iter().map(|point| point.ms).collect();
+                    for kind in [other_kind, own_kind] {
+                        put_series_key(&mut self.key, labels, &source.topic, kind);
+                        self.remote.add_series(&source.remote_partitions, &self.key, &times);
+                        self.bytes += size_of_val(&times[..]);
+                    }
                 }
                 self.bytes += self.field.len();
                 continue;
             }
+
+            let mut stored = ValueHashes::new();
             let mut find_stored = |kind| {
                 put_series_key(&mut self.key, labels, &source.topic, kind);
-                let remote = self.remote.stored.get(&self.key);
-                stored.extend(remote.into_iter().flat_map(|(_, samples)| samples).cloned());
-                source.find_stored(&self.key, points, &mut stored) || remote.is_some_and(|it| it.0)
+                source.find_stored(&self.key, points, &self.remote, &self.budget, &mut stored)
             };
             let may_be_untracked = points.iter().any(|point| point.ms <= source.untracked_until_ms);
             if own_kind == kind::HISTOGRAM
@@ -313,29 +337,22 @@ impl SampleBatch {
         Ok(())
     }
 
-    fn add_points(&mut self, name: &str, points: &[Point], stored: &[Samples], is_active: bool) {
+    fn add_points(&mut self, name: &str, points: &[Point], stored: &ValueHashes, is_active: bool) {
         let Self { field, hashers, times, current, .. } = self;
         let id = hashers.each_ref().map(|hasher| hasher.hash_one((*current, &*field)));
         let source = &mut self.sources[*current];
         let hash_float = |value: f64| {
             if value.is_nan() && !is_stale(value) { f64::NAN } else { value }.to_bits()
         };
-        let hash_object = |object: &[u8]| hashers[0].hash_one(object);
         for Point { ms, value, ordinal, delta } in points {
-            let hash = value.histogram().map_or_else(
-                || hash_float(value.float().unwrap_or_default()),
-                |it| hash_object(&it.encode()),
-            );
-            let stored_hash = stored.iter().find_map(|samples| {
-                let value = samples.values[samples.times.binary_search(ms).ok()?];
-                Some(if samples.objects.is_empty() {
-                    hash_float(value)
-                } else {
-                    hash_object(samples.object(value))
-                })
-            });
-            let reason = match (value, stored_hash.or_else(|| self.added.get(&(id, *ms)).copied()))
-            {
+            let encoded = value.histogram().map(Histogram::encode);
+            let sample_value = match &encoded {
+                Some(histogram) => SampleValue::Object(histogram),
+                None => SampleValue::Number(hash_float(value.float().unwrap_or_default())),
+            };
+            let hash = sample_value.stable_hash();
+            let known_hash = stored.get(ms).or_else(|| self.added.get(&(id, *ms))).copied();
+            let reason = match (value, known_hash) {
                 _ if self.bytes > RECORDS_BYTES_MAX => return,
                 _ if *ms > *times.end() || *ms <= 0 => {
                     "their time is missing, or over a day ahead of the broker's clock"
@@ -358,12 +375,7 @@ impl SampleBatch {
                 continue;
             }
 
-            let encoded = value.histogram().map(Histogram::encode);
-            let sample = NewSample {
-                series: &self.key,
-                ms: *ms,
-                value: encoded.as_deref().map_or(SampleValue::Number(hash), SampleValue::Object),
-            };
+            let sample = NewSample { series: &self.key, ms: *ms, value: sample_value };
             // The samples in the stores were compared above.
             let stored = || StoredState { is_active, newest_ms: i64::MAX, has_conflict: false };
             let refusal =

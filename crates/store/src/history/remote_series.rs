@@ -8,21 +8,20 @@ use std::sync::Arc;
 
 use aklight_common::series;
 use aklight_common::{PartitionId, boxed};
-use aklight_tsdb::Samples;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
 
 use crate::StoreError;
 use crate::partition::{PartitionProxy, Partitions};
 use crate::series::limits::RemoteUsage;
-use crate::series::queries::StoredSeriesQuery;
+use crate::series::queries::{StoredSeries, StoredSeriesQuery};
 
 /// The series of a request that are stored on other brokers.
 #[derive(Default)]
 pub struct RemoteSeries {
     queries: BTreeMap<PartitionId, (Arc<PartitionProxy>, StoredSeriesQuery)>,
-    /// Whether each series is active, and its samples at the times of the request, by its encoded labels.
-    pub(super) stored: HashMap<String, (bool, Vec<Samples>)>,
+    /// What the partitions have of each series at the times of the request, by its encoded labels.
+    pub(super) stored: HashMap<String, StoredSeries>,
     pub(super) usage: HashMap<String, RemoteUsage>,
 }
 
@@ -58,12 +57,11 @@ impl RemoteSeries {
         proxies.iter().map(|proxy| proxy.id).collect()
     }
 
-    pub(super) fn add_series(&mut self, partitions: &[PartitionId], key: &str, times: (i64, i64)) {
+    pub(super) fn add_series(&mut self, partitions: &[PartitionId], key: &str, times: &[i64]) {
         for id in partitions {
-            self.queries
-                .get_mut(id)
-                .into_iter()
-                .for_each(|(_, query)| query.series.push((key.to_owned(), times)));
+            if let Some((_, query)) = self.queries.get_mut(id) {
+                query.times_by_series.entry(key.to_owned()).or_default().extend(times);
+            }
         }
     }
 
@@ -73,14 +71,23 @@ impl RemoteSeries {
     /// When a partition cannot be reached.
     #[boxed]
     pub async fn fetch(&mut self) -> Result<(), StoreError> {
-        let queries = std::mem::take(&mut self.queries);
+        let mut queries = std::mem::take(&mut self.queries);
+        // A request may have a series several times.
+        for times in queries.values_mut().flat_map(|(_, query)| query.times_by_series.values_mut())
+        {
+            times.sort_unstable();
+            times.dedup();
+        }
+
         let results =
             try_join_all(queries.values().map(|(proxy, query)| proxy.query(query))).await?;
         for ((_, query), result) in queries.into_values().zip(results) {
-            for ((key, _), (is_active, samples)) in query.series.into_iter().zip(result.series) {
-                let entry = self.stored.entry(key).or_default();
-                entry.0 |= is_active;
-                entry.1.extend(Some(Samples::from(samples)).filter(|it| !it.times.is_empty()));
+            for (key, found) in query.times_by_series.into_keys().zip(result.series) {
+                let stored = self.stored.entry(key).or_default();
+                stored.is_active |= found.is_active;
+                stored.samples.extend(found.samples);
+                stored.samples.sort_by_key(|sample| sample.ms);
+                stored.samples.dedup_by_key(|sample| sample.ms);
             }
             for (topic, active) in query.topics.into_iter().zip(result.active_by_topic) {
                 let usage = self.usage.entry(topic).or_default();

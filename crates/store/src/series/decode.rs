@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
 
 use aklight_common::histogram::{Histogram, ResetHint};
@@ -49,13 +50,23 @@ pub trait SampleSink {
     fn object(&mut self, series: &str, ms: i64, object: &[u8]);
 
     /// Returns the stored samples of a series in a range.
-    fn samples(&self, _series: &str, _times: RangeInclusive<i64>) -> Samples {
+    fn samples(&mut self, _series: &str, _times: RangeInclusive<i64>) -> Samples {
         Samples::default()
     }
 
     /// Returns the last stored sample of a series in a range.
-    fn last(&self, _series: &str, _times: RangeInclusive<i64>) -> Samples {
+    fn last(&mut self, _series: &str, _times: RangeInclusive<i64>) -> Samples {
         Samples::default()
+    }
+
+    /// Returns the time of that sample, which costs less.
+    fn last_ms(&mut self, _series: &str, _times: RangeInclusive<i64>) -> Option<i64> {
+        None
+    }
+
+    /// Returns the highest time of a series that has had a sample recently. It needs no search.
+    fn newest_ms(&self, _series: &str) -> Option<i64> {
+        None
     }
 }
 
@@ -70,12 +81,20 @@ impl SampleSink for Appender<'_> {
         self.append_object(series, ms, object);
     }
 
-    fn samples(&self, series: &str, times: RangeInclusive<i64>) -> Samples {
+    fn samples(&mut self, series: &str, times: RangeInclusive<i64>) -> Samples {
         Appender::samples(self, series, times).unwrap_or_default()
     }
 
-    fn last(&self, series: &str, times: RangeInclusive<i64>) -> Samples {
+    fn last(&mut self, series: &str, times: RangeInclusive<i64>) -> Samples {
         Appender::last(self, series, times).unwrap_or_default()
+    }
+
+    fn last_ms(&mut self, series: &str, times: RangeInclusive<i64>) -> Option<i64> {
+        Appender::last_ms(self, series, times).unwrap_or_default()
+    }
+
+    fn newest_ms(&self, series: &str) -> Option<i64> {
+        Appender::newest_ms(self, series)
     }
 }
 
@@ -105,6 +124,10 @@ pub enum InvalidSample {
     Source,
     #[error("the field {0:?} is not a series with a number, as in \"orders_total\": 42")]
     Series(String),
+    #[error(
+        "the record has the series {0:?} more than once: send each value in a record of its own"
+    )]
+    Repeated(String),
 }
 
 /// What decoding has found out about a record.
@@ -295,13 +318,13 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
     }
 
     /// Returns a time from `ms` on that the current series does not have yet, or else `ms`.
-    fn unused_ms(&self, ms: i64) -> i64 {
-        let last_ms = self.sink.last(&self.key, ms..=ms + SHIFT_MS_MAX).times.pop();
+    fn unused_ms(&mut self, ms: i64) -> i64 {
+        let last_ms = self.sink.last_ms(&self.key, ms..=ms + SHIFT_MS_MAX);
         let Some(last_ms) = last_ms.filter(|last_ms| last_ms - ms < SHIFT_MS_MAX) else {
             return ms;
         };
         // A stated time may be out of order. Records without one keep the order of their arrival.
-        if ms < self.arrival_ms - 1 && self.sink.last(&self.key, ms..=ms).times.is_empty() {
+        if ms < self.arrival_ms - 1 && self.sink.last_ms(&self.key, ms..=ms).is_none() {
             return ms;
         }
         last_ms + 1
@@ -310,8 +333,9 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
     fn put_json(&mut self, topic: &str, field: &str, ms: i64, value: &impl Serialize) {
         put_field_key(&mut self.key, topic, field, kind::JSON);
         let ms = ms.min(self.arrival_ms);
-        let ms =
-            self.sink.last(&self.key, ms..=i64::MAX).times.pop().map_or(ms, |last_ms| last_ms + 1);
+        let last_ms =
+            self.sink.newest_ms(&self.key).or_else(|| self.sink.last_ms(&self.key, ms..=i64::MAX));
+        let ms = last_ms.map_or(ms, |last_ms| ms.max(last_ms + 1));
         self.sink.object(&self.key, ms, &serde_json::to_vec(value).unwrap_or_default());
     }
 
@@ -396,6 +420,8 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             self.put_json(topic, METADATA_FIELD, ms, &record.header.metadata);
         }
         let mut labels = Vec::new();
+        let mut counts = foldhash::HashMap::<u64, i64>::default();
+        let count_max = if record.header.delta.is_some() { DELTAS_AT_ONCE } else { 1 };
         let has_sample = record.samples().any(|(_, value)| value.is_some());
         for (field, value) in record.samples() {
             let is_addable = |value: &&Value| {
@@ -411,11 +437,23 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
                 }
             };
 
+            // Each of these samples costs a search of its series, and a repeat only a few bytes.
+            if shifts || record.header.delta.is_some() {
+                put_series_key(&mut self.key, &labels, topic, kind_of(value));
+                let count = counts.entry(counts.hasher().hash_one(&self.key)).or_default();
+                *count += 1;
+                if *count > count_max {
+                    let repeated = || InvalidSample::Repeated(format!("{field:.100}"));
+                    self.decoded.invalid.get_or_insert_with(repeated);
+                    continue;
+                }
+            }
+
             if let Some(period) = record.header.delta {
                 self.add_delta(&labels, topic, ms, value, period);
             } else if shifts {
-                put_series_key(&mut self.key, &labels, topic, kind_of(value));
-                self.put_value(&labels, topic, self.unused_ms(ms), value);
+                let ms = self.unused_ms(ms);
+                self.put_value(&labels, topic, ms, value);
             } else {
                 self.put_value(&labels, topic, ms, value);
             }

@@ -137,7 +137,12 @@ impl SeriesTasks {
     /// Runs the tasks until `stop` is cancelled.
     #[boxed]
     pub async fn run(self, stop: CancellationToken) {
-        tokio::join!(self.follow(&stop), self.maintain(&stop), self.compact(&stop));
+        tokio::join!(
+            self.follow(&stop),
+            self.maintain(&stop),
+            self.compact(&stop),
+            stop.run_until_cancelled(self.count_conflicts())
+        );
     }
 
     /// Returns the settings that are in force, with the space for blocks on this disk.

@@ -19,6 +19,7 @@
 //!
 //! A series that does not hold plain numbers also has the label [`KIND`].
 
+mod conflicts;
 pub mod decode;
 mod eviction;
 mod follower;

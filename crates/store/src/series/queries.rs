@@ -4,7 +4,7 @@
 //! second names those that match.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,8 +13,8 @@ use std::time::Duration;
 use aklight_common::budget::Budget;
 use aklight_common::{Offset, Pattern};
 use aklight_tsdb::{
-    LabelMatcher, SampleValue, Samples, SelectRange, SeriesExporter, SeriesSet, SeriesSize, TOPIC,
-    Tsdb, TsdbError,
+    HashedSample, LabelMatcher, SampleValue, SelectRange, SeriesExporter, SeriesSet, SeriesSize,
+    TOPIC, TsdbError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -281,56 +281,54 @@ impl SeriesQuery for SampleAtQuery {
     }
 }
 
-/// Returns what the ingestion of samples must know about some series and sources.
+/// Returns what is needed to compare new samples with the stored ones, and to admit them. The result is at most about as
+/// large as the query.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct StoredSeriesQuery {
-    /// The encoded labels of each series, and the first and the last time of its new samples.
-    pub series: Vec<(String, (i64, i64))>,
+    /// The times of the new samples in ascending order, by the encoded labels of their series.
+    pub times_by_series: BTreeMap<String, Vec<i64>>,
     pub topics: Vec<String>,
 }
 
-/// The result of a [`StoredSeriesQuery`].
+/// The result of a [`StoredSeriesQuery`], in the order of the query.
 #[derive(Serialize, Deserialize)]
-pub struct StoredSeries {
-    /// For each series: whether it is active, and its samples in the range.
-    pub series: Vec<(bool, StoredSamples)>,
+pub struct StoredSeriesResult {
+    pub series: Vec<StoredSeries>,
     /// The active series of each topic.
     pub active_by_topic: Vec<SeriesSize>,
     /// The memory of the broker's active series, in bytes.
     pub broker_bytes: usize,
 }
 
-/// The fields of [`Samples`].
+/// What a store has of one series.
 #[derive(Default, Serialize, Deserialize)]
-pub struct StoredSamples(Vec<i64>, Vec<f64>, Vec<Arc<[u8]>>);
-
-impl From<StoredSamples> for Samples {
-    fn from(StoredSamples(times, values, objects): StoredSamples) -> Self {
-        Self { times, values, objects, ..Self::default() }
-    }
+pub struct StoredSeries {
+    pub is_active: bool,
+    /// Its samples at the requested times, in ascending order.
+    pub samples: Vec<HashedSample>,
 }
 
 impl SeriesQuery for StoredSeriesQuery {
-    const NAME: &'static str = "stored_series";
-    type Output = StoredSeries;
+    const NAME: &'static str = "stored_series_hashes";
+    type Output = StoredSeriesResult;
 
-    fn read(&self, replica: &Partition, _: &Budget) -> Result<StoredSeries, StoreError> {
-        let tsdb: &Tsdb = &replica.series().tsdb;
+    fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
+        let tsdb = &replica.series().tsdb;
         let untracked_until_ms = tsdb.untracked_until_ms();
-        let find = |(key, (first_ms, last_ms)): &(String, (i64, i64))| {
-            let newest_ms = tsdb.newest_ms(key);
-            let may_have = *first_ms <= newest_ms.unwrap_or_default().max(untracked_until_ms);
+
+        let mut series = Vec::new();
+        for (labels, times) in &self.times_by_series {
+            let newest_ms = tsdb.newest_ms(labels);
+            let until_ms = newest_ms.unwrap_or_default().max(untracked_until_ms);
+            let times = &times[..times.partition_point(|ms| *ms <= until_ms)];
             // A sample that cannot be compared is stored again, which changes nothing.
-            let samples: Result<_, TsdbError> = if may_have {
-                tsdb.samples(key, *first_ms..=*last_ms)
-            } else {
-                Ok(Samples::default())
-            };
-            let Samples { times, values, objects, .. } = samples.unwrap_or_default();
-            (newest_ms.is_some(), StoredSamples(times, values, objects))
-        };
-        Ok(StoredSeries {
-            series: self.series.iter().map(find).collect(),
+            let samples = tsdb.hashed_samples_at(labels, times, budget).unwrap_or_default();
+            budget.check()?;
+            series.push(StoredSeries { is_active: newest_ms.is_some(), samples });
+        }
+
+        Ok(StoredSeriesResult {
+            series,
             active_by_topic: self.topics.iter().map(|topic| tsdb.active_series(topic)).collect(),
             broker_bytes: replica.series().shared.active_bytes.load(Ordering::Relaxed),
         })

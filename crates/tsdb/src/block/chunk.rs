@@ -67,6 +67,11 @@ impl ChunkMeta {
         }
     }
 
+    /// Makes the values decode as 0, without reading them.
+    pub const fn omit_values(&mut self) {
+        self.values = ChunkValues::Constant(0.0);
+    }
+
     /// Returns the references to the frames that hold the samples.
     pub fn frames_mut(&mut self) -> impl Iterator<Item = &mut FrameRef> {
         let values = match &mut self.values {

@@ -1,11 +1,15 @@
 //! Tests the index, the summaries, the active series, and when work is due.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
 
 use aklight_common::budget::Budget;
 use aklight_common::labels::NAME;
 use aklight_log::MemoryDisk;
-use aklight_tsdb::{DAY_MS, LabelMatcher, SelectRange, SeriesSet, TsdbError};
+use aklight_tsdb::{DAY_MS, HashedSample, LabelMatcher, SelectRange, SeriesSet, TsdbError};
+use parking_lot::Mutex;
 
 use crate::{ALL, START_MS, append, compact, flush, labels, open, select};
 
@@ -170,4 +174,71 @@ fn large_objects_are_compacted_and_read_in_pieces() {
     assert!(matches!(series.samples(&ALL), Err(TsdbError::Budget(_))));
     let end_ms = series.window_end(&ALL, 10 << 20).expect("readable");
     assert_eq!(series.samples(&(START_MS..=end_ms)).expect("readable").times.len(), 9);
+}
+
+#[test]
+fn only_the_samples_at_the_requested_times_are_returned() {
+    let tsdb = open(&MemoryDisk::new());
+    let series = labels("m", 1);
+    let at_hour = |hour: i64| START_MS + hour * HOUR_MS;
+    append(&tsdb, &series, (0..100).map(|hour| (at_hour(hour), hour as f64)));
+
+    let times = [at_hour(0) - 1, at_hour(0), at_hour(30) + 1, at_hour(99), at_hour(100)];
+    let expected =
+        [0, 99].map(|hour| HashedSample { ms: at_hour(hour), value_hash: (hour as f64).to_bits() });
+    for place in ["head", "blocks"] {
+        let found = tsdb.hashed_samples_at(series.encoded(), &times, &Budget::unlimited());
+        assert_eq!(found.expect("readable"), expected, "{place}");
+
+        let cancelled = Budget::unlimited();
+        drop(cancelled.cancel_on_drop());
+        let found = tsdb.hashed_samples_at(series.encoded(), &times, &cancelled);
+        assert!(matches!(found, Err(TsdbError::Budget(_))), "{place}");
+        flush(&tsdb);
+    }
+}
+
+#[test]
+fn a_search_of_the_appender_does_not_hold_up_the_admission_of_samples() {
+    let disk = MemoryDisk::new();
+    let (started, has_started) = mpsc::channel();
+    let (resume, may_resume) = mpsc::channel();
+    let may_resume = Mutex::new(may_resume);
+    let object_store = disk.shared();
+    let tsdb = open(&disk).with_remote(move |block| {
+        started.send(()).expect("the test waits");
+        may_resume.lock().recv_timeout(Duration::from_secs(30)).expect("the store is not locked");
+        object_store.open_read(&Path::new("/p").join(block.file_name())).expect("the block")
+    });
+    let series = labels("m", 1);
+    append(&tsdb, &series, [(START_MS, 1.0)]);
+    flush(&tsdb);
+    tsdb.mark_remote(&tsdb.manifest().blocks[0]);
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut appender = tsdb.appender();
+            appender.begin_record(1, START_MS);
+            assert_eq!(appender.last_ms(series.encoded(), ALL).expect("readable"), Some(START_MS));
+        });
+        has_started.recv().expect("the search reads the block");
+        assert_eq!(tsdb.newest_ms(series.encoded()), Some(START_MS));
+        assert_eq!(tsdb.manifest().next_offset, 1, "the record is not appended yet");
+        resume.send(()).expect("the search waits");
+    });
+    assert_eq!(tsdb.next_offset(), 2);
+}
+
+#[test]
+fn the_appender_searches_only_the_last_chunks_of_samples_in_random_order() {
+    let tsdb = open(&MemoryDisk::new());
+    let series = labels("m", 1);
+    let count = 100_000;
+    // 7,919 is a prime, so each time occurs once.
+    append(&tsdb, &series, (0..count).map(|index| (START_MS + index * 7919 % count, 1.0)));
+
+    let searched = tsdb.appender().samples(series.encoded(), ALL).expect("readable").times;
+    assert!(searched.len() < 10_000, "{}", searched.len());
+    assert!(searched.contains(&(START_MS + (count - 1) * 7919 % count)));
+    assert_eq!(tsdb.samples(series.encoded(), ALL).expect("readable").times.len(), count as usize);
 }
