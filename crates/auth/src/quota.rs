@@ -46,6 +46,8 @@ pub enum SharedResource {
     Transactions,
     /// The connections to one port of a broker.
     Connections,
+    /// The memory for the subscriptions of the clients that are connected to a broker.
+    Subscriptions,
     /// The event streams of the web UI at a broker.
     EventStreams,
 }
@@ -103,6 +105,9 @@ impl SharedResource {
                 "connections to this port (--max-connections)",
                 "close one, or use another broker",
             ),
+            Self::Subscriptions => {
+                ("subscriptions", "bytes of subscriptions", "use wildcards, or another broker")
+            }
             Self::EventStreams => ("event_streams", "event streams", "close a page of the web UI"),
         }
     }

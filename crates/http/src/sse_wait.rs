@@ -32,18 +32,21 @@ pub(super) enum WakeReason {
 
 impl SseWaiter {
     /// Subscribes to patterns from the offsets `start` on. The stream must read once before it waits for a commit.
+    ///
+    /// # Errors
+    /// When the account has used its quota of subscriptions.
     pub(super) fn new(
         store: StoreHandle,
         patterns: &[Pattern],
         start: &PartitionOffsets,
         keepalive_interval: Duration,
-    ) -> Self {
+    ) -> Result<Self, aklight_store::StoreError> {
         let mut subscriptions = SubscriptionSet::default();
         for pattern in patterns {
-            store.subscribe(&mut subscriptions, pattern, start.clone());
+            store.subscribe(&mut subscriptions, pattern, start.clone())?;
         }
         let (shutdown, idle_timer) = (store.stopping(), Box::pin(sleep(keepalive_interval)));
-        Self { store, subscriptions, shutdown, idle_timer, keepalive_interval }
+        Ok(Self { store, subscriptions, shutdown, idle_timer, keepalive_interval })
     }
 
     /// Must be called after the stream has sent an event.

@@ -511,7 +511,7 @@ impl CommandHandler {
         }
         let committed = self.consumer.as_ref().and_then(RegisteredConsumer::positions);
         let start = committed.unwrap_or_else(|| self.store.ends(patterns));
-        self.store.subscribe(&mut self.subscriptions, pattern, start);
+        self.store.subscribe(&mut self.subscriptions, pattern, start)?;
         self.subscriber.get_or_insert_with(|| self.server.fanout.register());
         self.out.push(&Reply::Ok);
         Ok(())

@@ -17,6 +17,7 @@ use super::codec::properties::{
     SERVER_KEEP_ALIVE, SESSION_EXPIRY, TOPIC_ALIAS_MAXIMUM, WILL_DELAY, put_property,
 };
 use super::codec::reply::{ALIASES_MAX, PacketEncoder};
+use super::delivery::MessageSender;
 use super::publish::RECEIVE_MAX;
 use super::reason::{
     BAD_AUTHENTICATION_METHOD, BAD_USER_NAME_OR_PASSWORD, CLIENT_IDENTIFIER_NOT_VALID,
@@ -37,6 +38,7 @@ pub(super) struct AcceptedClient {
     pub(super) client_id: String,
     pub(super) owner: OwnedSession,
     pub(super) session: Session,
+    pub(super) sender: MessageSender,
     /// The longest time without a packet from the client, or `None` if there is no limit.
     pub(super) keep_alive_timeout: Option<Duration>,
 }
@@ -140,14 +142,26 @@ async fn accept(
         let assigned = PropertyValue::Bytes(client_id.as_bytes());
         put_property(&mut connack_properties, ASSIGNED_CLIENT_ID, assigned);
     }
-    encoder.accept(out, resumed.is_some(), &connack_properties);
+    let is_resumed = resumed.is_some();
     let mut session = resumed.unwrap_or_default();
+    let mut resent = Vec::new();
+    let sender = MessageSender::resume(&handle, &mut session, encoder, &mut resent)?;
+    encoder.accept(out, is_resumed, &connack_properties);
+    out.extend(resent);
     if session.name == 0 {
         session.name = rand::random();
     }
     let keep_alive_timeout =
         (keep_alive > 0).then(|| Duration::from_millis(u64::from(keep_alive) * 1500));
-    Ok(AcceptedClient { handle, connection_guard, client_id, owner, session, keep_alive_timeout })
+    Ok(AcceptedClient {
+        handle,
+        connection_guard,
+        client_id,
+        owner,
+        session,
+        sender,
+        keep_alive_timeout,
+    })
 }
 
 fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> {

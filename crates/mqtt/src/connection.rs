@@ -145,7 +145,8 @@ impl MqttConnection {
             connection_guard,
             client_id,
             owner,
-            mut session,
+            session,
+            sender,
             keep_alive_timeout,
         } = accepted;
         permit.set_busy(true);
@@ -153,7 +154,6 @@ impl MqttConnection {
         let (token, window) = (state.owner.map(|holder| holder.token), encoder.window);
         let member =
             SharedMember { client_id, session: state.id, token, window, assigned: Vec::new() };
-        let sender = MessageSender::resume(&handle, &mut session, &encoder, &mut output.bytes);
         let group = |filter: &String| match parse_filter(filter) {
             Ok((FilterKind::Shared, pattern)) => {
                 Some(GroupMembership::new(&handle, filter, pattern))
@@ -401,12 +401,19 @@ impl MqttConnection {
             if self.encoder.is_bridge {
                 subscription.options |= Subscription::BRIDGE_OPTIONS;
             }
-            if subscription.wants_retained(is_new) {
+            let wants_retained = subscription.wants_retained(is_new);
+            if wants_retained {
                 subscription.pending_retained = Some(PendingRetained { from: (0, 0), ends });
-                self.sender.queue_retained(filter);
             }
             let next = PartitionOffsets::default();
-            self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &next);
+            let added =
+                self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &next);
+            if let Err(error) = added {
+                return Ok(Err(error.into()));
+            }
+            if wants_retained {
+                self.sender.queue_retained(filter);
+            }
         }
         if filter.starts_with("$SYS/") {
             self.statistics_at = Some(Instant::now());

@@ -66,12 +66,15 @@ pub(super) struct MessageSender {
 
 impl MessageSender {
     /// Continues a session. Sends PUBREL again for the messages that the client has received.
+    ///
+    /// # Errors
+    /// When the account has used its quota of subscriptions.
     pub(super) fn resume(
         handle: &StoreHandle,
         session: &mut Session,
         encoder: &PacketEncoder,
         out: &mut Vec<u8>,
-    ) -> Self {
+    ) -> Result<Self, StoreError> {
         let mut this = Self::default();
         // The in-flight messages of shared subscriptions are not sent again, because their group reassigns them.
         session.sent.retain(|sent| {
@@ -91,12 +94,12 @@ impl MessageSender {
             if let Ok((kind @ (FilterKind::Plain | FilterKind::Last), pattern)) =
                 parse_filter(filter)
             {
-                this.subscriptions.add(handle, (kind, &pattern), subscription, &session.next);
+                this.subscriptions.add(handle, (kind, &pattern), subscription, &session.next)?;
                 this.pending_retained
                     .extend(subscription.pending_retained.as_ref().map(|_| filter.clone()));
             }
         }
-        this
+        Ok(this)
     }
 
     /// Records that a subscription must still get its retained or newest records.

@@ -67,20 +67,23 @@ pub(super) struct Subscriptions {
 
 impl Subscriptions {
     /// Adds or replaces a subscription. `next` holds the session's positions, and is empty if it has none.
+    ///
+    /// # Errors
+    /// When the account has used its quota of subscriptions.
     pub(super) fn add(
         &mut self,
         handle: &StoreHandle,
         (kind, pattern): (FilterKind, &Pattern),
         subscription: &Subscription,
         next: &PartitionOffsets,
-    ) {
+    ) -> Result<(), StoreError> {
         // The session's position may be 0 or outdated in a partition that only this filter overlaps.
         let covering = handle.covering_partitions(std::slice::from_ref(pattern)).into_iter();
         let start = covering.map(|id| (id, next.get(id).max(subscription.start.get(id))));
         let start = start.filter(|(_, offset)| offset.0 > 0).collect();
+        handle.subscribe(&mut self.subscription_set, pattern, start)?;
         self.trees[usize::from(kind == FilterKind::Last)]
             .insert(pattern, Box::new(subscription.clone()));
-        handle.subscribe(&mut self.subscription_set, pattern, start);
         if self.commits.is_none() && !self.watched.contains(pattern) {
             self.watched.push(pattern.clone());
             self.watches.push(handle.watch(pattern.clone()));
@@ -90,6 +93,7 @@ impl Subscriptions {
                 (Vec::new(), Vec::new(), Some(handle.commits()));
         }
         self.has_more = true;
+        Ok(())
     }
 
     /// Removes a subscription. Records that were read ahead for it are still delivered, as the standard allows.

@@ -801,6 +801,7 @@ impl NodeContext {
         address: String,
         stats: Stats,
     ) -> Arc<Store> {
+        let series_limiter = Arc::new(SeriesLimiter::new(self.config.series));
         let failure_detector = FailureDetector {
             peers: self.peers.clone(),
             partitions: partitions.clone(),
@@ -808,14 +809,16 @@ impl NodeContext {
             faults: self.rpc_handler.faults().clone(),
             events: self.events.clone(),
             timestamps: self.timestamps.clone(),
+            series_limiter: series_limiter.clone(),
             heartbeats: parking_lot::Mutex::default(),
             first_missed: parking_lot::Mutex::default(),
         };
         let inflight_bytes_max = self.config.inflight_bytes_max;
         Arc::new(Store {
             watches: WatchRegistry::new(partitions.clone()),
-            series_limiter: Arc::new(SeriesLimiter::new(self.config.series)),
+            series_limiter,
             write_quotas: Default::default(),
+            subscription_quota: Default::default(),
             recent_metadata: Default::default(),
             queries: AccountSemaphore::new(QUERIES_MAX, QUERIES_MAX - 1),
             partitions,
@@ -850,7 +853,7 @@ impl NodeContext {
     /// Makes this broker accept every kind of request from other brokers, and allows it to become the leader of
     /// partitions.
     fn start_serving_peers(&self, store: &Store) {
-        self.rpc_handler.set_partitions(store.partitions.clone(), store.series_limiter.clone());
+        self.rpc_handler.set_partitions(store.partitions.clone());
         for partition in store.partitions.all().iter() {
             if store.partitions.is_default(partition.id) || self.peers.others().is_empty() {
                 partition.group().set_electable(true);

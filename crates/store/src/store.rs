@@ -47,6 +47,7 @@ pub struct Store {
     pub(crate) watches: Arc<WatchRegistry>,
     pub(crate) series_limiter: Arc<SeriesLimiter>,
     pub(crate) write_quotas: crate::quotas::WriteQuotas,
+    pub(crate) subscription_quota: crate::read::subscription_quota::SubscriptionQuota,
     pub(crate) recent_metadata: crate::series::RecentMetadata,
     /// Limits how many queries read the series stores at a time.
     pub(crate) queries: AccountSemaphore,

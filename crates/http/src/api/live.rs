@@ -83,7 +83,7 @@ pub(crate) async fn handler(
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     let ends = store.ends(&patterns);
     let commits = store.commits();
-    let waiter = SseWaiter::new(store, &patterns, &ends, KEEPALIVE_INTERVAL);
+    let waiter = SseWaiter::new(store, &patterns, &ends, KEEPALIVE_INTERVAL)?;
     let session = SseSession {
         waiter,
         commits,

@@ -145,7 +145,7 @@ pub(crate) async fn subscribe(
     hidden.iter().for_each(|(id, end)| positions.raise(id, end));
     let mut session = Box::new(SseSession {
         watch: store.watch(patterns[0].clone()),
-        waiter: SseWaiter::new(store, &patterns, &positions, KEEPALIVE_INTERVAL),
+        waiter: SseWaiter::new(store, &patterns, &positions, KEEPALIVE_INTERVAL)?,
         events: SseBuffer::new(positions, hidden),
         _subscriber: state.streams.fanout.register(),
         state,

@@ -99,7 +99,7 @@ pub(crate) async fn handler(
     let (patterns, mut subscriptions) =
         (parse_patterns(&["deliveries/#"])?, SubscriptionSet::default());
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
-    store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns));
+    store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns))?;
     actions::write(&store, json!({ "action": "test", "rule": "+", "channel": channel })).await?;
     let (deadline, mut deliveries) =
         (Instant::now() + DELIVERY_TIMEOUT, BTreeMap::<String, TestDelivery>::new());

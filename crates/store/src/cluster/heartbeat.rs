@@ -25,6 +25,7 @@ use crate::events::EventLog;
 use crate::metadata::{FORMAT_VERSION, MetadataStore};
 use crate::partition::{PartitionState, Partitions};
 use crate::replication::{GroupId, PeerError, Peers, RaftGroup, Role, RpcKind};
+use crate::series::limits::{SeriesLimiter, SeriesReport};
 use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
 
 /// The interval between status requests to a broker.
@@ -57,6 +58,9 @@ pub struct BrokerStatus {
     pub removed: bool,
     /// If the status request named a consumer: whether that consumer is connected to the responding broker.
     pub has_consumer: bool,
+    /// The memory of the broker's active series.
+    #[serde(default)]
+    pub series: SeriesReport,
     /// The status of each Raft group of which the broker has a replica, in the order of their ids.
     pub groups: Vec<GroupStatus>,
 }
@@ -146,6 +150,7 @@ pub struct FailureDetector {
     pub faults: Arc<FaultInjector>,
     pub events: Arc<EventLog>,
     pub timestamps: Arc<TimestampGenerator>,
+    pub series_limiter: Arc<SeriesLimiter>,
     pub heartbeats: Mutex<BTreeMap<BrokerId, LastHeartbeat>>,
     /// When this broker first noticed each broker from which it has had no heartbeat.
     pub first_missed: Mutex<BTreeMap<BrokerId, Instant>>,
@@ -177,6 +182,7 @@ impl FailureDetector {
             clock_us: self.timestamps.local_clocks_us().0,
             removed: false,
             has_consumer: false,
+            series: self.series_limiter.report(),
             groups: std::iter::once(metadata).chain(partitions).collect(),
         }
     }
@@ -301,8 +307,14 @@ impl FailureDetector {
             futures_util::future::join_all(requests).await;
             self.heartbeats.lock().retain(|broker, _| others.iter().any(|peer| peer.id == *broker));
             was_skewed = self.compare_clocks(was_skewed);
+            self.series_limiter.set_peers(self.series_reports());
             sleep(HEARTBEAT_INTERVAL).await;
         }
+    }
+
+    fn series_reports(&self) -> BTreeMap<BrokerId, SeriesReport> {
+        let live = self.heartbeats().into_iter().filter(|(_, (_, is_alive))| *is_alive);
+        live.map(|(broker, (last, _))| (broker, last.status.series.clone())).collect()
     }
 
     /// Compares this host's clock with those of the other brokers. Returns whether this host's clock is wrong. Emits a

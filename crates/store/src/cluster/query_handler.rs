@@ -11,6 +11,7 @@ use crate::StoreError;
 use crate::partition::query::{ErasedQuery, PAGE_BYTES, PartitionQuery, QueryError};
 use crate::partition::remote_cache::SequencesQuery;
 use crate::partition::retained::{RETAIN_HEADER, retained_bytes};
+use crate::partition::topics::TOPICS_MAX;
 use crate::partition::transactions::TransactionMarker;
 use crate::partition::{ForwardCheck, PRODUCE_TIMEOUT, Partition, Partitions};
 use crate::peer_message::{seal, verify_checksum, with_checksum};
@@ -22,7 +23,6 @@ use crate::read::queries::{
     ReplicaStartQuery, RetainedQuery, TimeRangeQuery, TopicsQuery,
 };
 use crate::replication::{MESSAGE_BYTES_MAX, PeerError};
-use crate::series::limits::SeriesLimiter;
 use crate::series::queries::{
     DaysQuery, LabelTextsQuery, LabelValuesQuery, RecentSamplesQuery, SampleAtQuery, SelectQuery,
     StoredSeriesQuery,
@@ -128,16 +128,13 @@ async fn run(
 /// Returns the check of the records that another broker forwards. A broker with a replica has made it already.
 pub(super) fn forward_check(
     partitions: Arc<Partitions>,
-    limiter: Arc<SeriesLimiter>,
     id: PartitionId,
     has_replica: bool,
 ) -> ForwardCheck {
     Box::new(move |batch| {
         let replica = partitions.replica(id).filter(|_| !has_replica);
-        let checked = replica.as_ref().map_or(Ok(()), |replica| {
-            limiter.check_forwarded(replica, batch)?;
-            check_quotas(&partitions, replica, batch)
-        });
+        let checked =
+            replica.as_ref().map_or(Ok(()), |replica| check_quotas(&partitions, replica, batch));
         Box::pin(async move {
             if let Some(replica) = replica.filter(|it| it.series().is_lagging()) {
                 let waited =
@@ -155,9 +152,11 @@ fn check_quotas(
     batch: &RecordBatch,
 ) -> Result<(), String> {
     let records = || batch.records().map_while(Result::ok);
-    if replica.topics.is_full() && records().any(|record| !replica.topics.contains(record.topic)) {
+    // The sender cannot count the topics of an account. So the last quarter is left to the brokers that can.
+    let is_full = replica.topics.is_full() || replica.topics.total() >= TOPICS_MAX / 4 * 3;
+    if is_full && records().any(|record| !replica.topics.contains(record.topic)) {
         return Err(format!(
-            "partition {} has reached its limit of {} topics",
+            "partition {} has {} topics, and takes new ones only from a broker that has a replica",
             replica.id,
             replica.topics.total()
         ));

@@ -38,7 +38,6 @@ use crate::replication::{
     Envelope, GroupId, PeerError, PeerHandler, Peers, RaftGroup, ResponseStream, RpcKind,
     WIRE_VERSION, committed_entries, spawn_blocking_io,
 };
-use crate::series::limits::SeriesLimiter;
 
 /// How long a vote for a partition waits until this broker has opened it. All brokers open a new partition at about the
 /// same time, and a refusal would delay its first leader by an election timeout.
@@ -62,7 +61,6 @@ struct BrokerComponents {
     groups: BTreeMap<GroupId, LocalReplica>,
     peers: Option<Arc<Peers>>,
     partitions: Option<Arc<Partitions>>,
-    series_limiter: Option<Arc<SeriesLimiter>>,
     metadata: Option<Arc<MetadataStore>>,
     failure_detector: Option<Arc<FailureDetector>>,
     quiescence_monitor: Option<Arc<QuiescenceMonitor>>,
@@ -121,14 +119,8 @@ impl PeerRpcHandler {
         self.components.write().quiescence_monitor = Some(monitor);
     }
 
-    pub(crate) fn set_partitions(
-        &self,
-        partitions: Arc<Partitions>,
-        series_limiter: Arc<SeriesLimiter>,
-    ) {
-        let mut components = self.components.write();
-        (components.partitions, components.series_limiter) =
-            (Some(partitions), Some(series_limiter));
+    pub(crate) fn set_partitions(&self, partitions: Arc<Partitions>) {
+        self.components.write().partitions = Some(partitions);
     }
 
     /// Sets the metadata store. Called once the metadata is available.
@@ -383,19 +375,15 @@ impl PeerRpcHandler {
             .boxed();
         match (kind, id) {
             (RpcKind::Produce, GroupId::Partition(partition)) => {
-                let (partitions, limiter) = {
-                    let components = self.components.read();
-                    (components.partitions.clone(), components.series_limiter.clone())
-                };
+                let partitions = self.components.read().partitions.clone();
                 let replica = find_partition(partitions.as_deref(), id)?;
-                let (partitions, limiter) = partitions
-                    .zip(limiter)
-                    .ok_or_else(|| PeerError::refused("this broker is starting"))?;
+                let partitions =
+                    partitions.ok_or_else(|| PeerError::refused("this broker is starting"))?;
                 let has_replica = partitions.streams().is_replica(partition, from);
                 Ok(replica.serve_forwarded(
                     from,
                     bodies,
-                    forward_check(partitions, limiter, partition, has_replica),
+                    forward_check(partitions, partition, has_replica),
                 ))
             }
             _ => Ok(self.group(id)?.handle_stream(kind, bodies)),

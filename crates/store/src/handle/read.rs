@@ -130,13 +130,23 @@ impl StoreHandle {
     /// Adds a pattern to the subscriptions of a connection. `start` holds the offset in each partition at which delivery
     /// begins. The subscription also covers the streams that are created later, from their first record on. Does nothing
     /// if the pattern is already subscribed to.
+    ///
+    /// # Errors
+    /// `Refused` if the account has used its quota of subscriptions.
     pub fn subscribe(
         &self,
         subscriptions: &mut SubscriptionSet,
         pattern: &Pattern,
         start: PartitionOffsets,
-    ) {
-        subscriptions.subscribe(&self.store.partitions.streams(), pattern, start);
+    ) -> Result<(), StoreError> {
+        if !subscriptions.contains(pattern) {
+            let streams = self.store.partitions.streams();
+            let partitions = streams.covering(std::slice::from_ref(pattern)).len();
+            let permit =
+                self.store.subscription_quota.acquire(&self.principal, pattern, partitions)?;
+            subscriptions.subscribe(&streams, pattern, start, permit);
+        }
+        Ok(())
     }
 
     /// Passes the next new records for the subscriptions of a connection to `sink`. Makes at most one read in each

@@ -19,6 +19,7 @@ pub mod reader;
 pub mod remote;
 pub mod scan;
 pub mod subscription;
+pub mod subscription_quota;
 pub mod time_range;
 
 pub use reader::RecordSink;

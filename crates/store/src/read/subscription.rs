@@ -27,6 +27,7 @@ use aklight_log::Batch;
 
 use super::reader::{self, RecordSink};
 use super::remote::{prefetch, try_read};
+use super::subscription_quota::SubscriptionPermit;
 use crate::error::{LogGap, StoreError};
 use crate::partition::{PartitionProxy, Partitions, find_in};
 use crate::streams::StreamTable;
@@ -47,7 +48,7 @@ const MATCH_NODES_EXPENSIVE: usize = 1 << 12;
 /// in many partitions. The next push continues with the next partition.
 const PUSH_READS_MAX: usize = 16;
 
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct SubscriptionPosition {
     pattern: Pattern,
     start: PartitionOffsets,
@@ -56,6 +57,7 @@ struct SubscriptionPosition {
     /// initially equals `start`. When a new subscription starts at older records, this subscription's actual position
     /// is first saved in `next`, and then `cursor` is moved back.
     next: PartitionOffsets,
+    _permit: Option<Box<SubscriptionPermit>>,
 }
 
 /// The subscriptions of one connection.
@@ -109,6 +111,10 @@ impl SubscriptionSet {
         self.patterns.len()
     }
 
+    pub(crate) fn contains(&self, pattern: &Pattern) -> bool {
+        self.patterns.get(pattern).is_some()
+    }
+
     /// Returns the subscribed patterns, in no particular order.
     pub(crate) fn patterns(&mut self) -> Vec<Pattern> {
         let mut patterns = Vec::new();
@@ -160,8 +166,9 @@ impl SubscriptionSet {
         streams: &StreamTable,
         pattern: &Pattern,
         mut start: PartitionOffsets,
+        permit: Option<Box<SubscriptionPermit>>,
     ) {
-        if self.patterns.get(pattern).is_some() {
+        if self.contains(pattern) {
             return;
         }
         if self.is_empty() {
@@ -183,15 +190,19 @@ impl SubscriptionSet {
             self.cursor.set(id, cursor.map_or(first, |cursor| cursor.min(first)));
         }
         start.iter().for_each(|(id, first)| self.max_position.raise(id, first));
-        let position =
-            SubscriptionPosition { pattern: pattern.clone(), next: start.clone(), start };
+        let position = SubscriptionPosition {
+            pattern: pattern.clone(),
+            next: start.clone(),
+            start,
+            _permit: permit,
+        };
         self.patterns.insert(pattern, position);
     }
 
     /// Subscribes to a pattern as if the cluster had only the stream `default`, with the partitions of `start`. With
     /// this, a protocol server can test its encoding of records without a store.
     pub fn subscribe_without_streams(&mut self, pattern: &Pattern, start: PartitionOffsets) {
-        self.subscribe(&StreamTable::new(start.len() as u32), pattern, start);
+        self.subscribe(&StreamTable::new(start.len() as u32), pattern, start, None);
     }
 
     /// Begins to read the new partitions that a pattern overlaps, and stops reading the deleted ones.

@@ -6,7 +6,10 @@
 //! series store has it. The last admitted sample of each series is remembered, because the stores lag behind the log.
 //!
 //! The log does not say which account wrote a record. So a broker counts the series of a topic for the account that
-//! first wrote to that topic at this broker, except for those that another account has added.
+//! first wrote to that topic at this broker, except for those that another account has added. The brokers exchange these
+//! counts with their heartbeats, so that an account does not get its share again at each of them.
+//!
+//! The series of alerts do not count. They are never refused, so a source with many alerts would lock out all others.
 //!
 //! Invariant: no series store is locked while the limiter is.
 
@@ -18,18 +21,18 @@ use std::sync::Arc;
 use aklight_auth::{Principal, SharedResource};
 use aklight_common::labels::{self, Labels, NAME};
 use aklight_common::quota::QuotaUsage;
-use aklight_common::record::{Record, RecordBatch};
-use aklight_common::{PartitionId, series};
+use aklight_common::record::Record;
+use aklight_common::{BrokerId, PartitionId, series};
 use aklight_tsdb::{SampleValue, SeriesSize, Tsdb};
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::decode::{FIELDS_MAX, SampleDecoder, SampleVisitor};
 use super::{FIELD, FILESYSTEM_METRIC, METADATA_FIELD, SeriesConfig};
 use crate::blocking::run_blocking;
 use crate::error::StoreError;
-use crate::partition::series::may_have_samples;
 use crate::partition::{Partition, Partitions};
 use crate::stats::Irregularity;
 
@@ -37,8 +40,15 @@ use crate::stats::Irregularity;
 /// alerts depend on them. So a sender of OTLP or remote write that has reached a limit must not lock them out.
 const RECORD_HEADROOM_DIVISOR: usize = 10;
 
+/// Brokers that admit series at the same moment can together exceed the limit. So that this silences no host, the records of
+/// an account may always have this part of the limit, or half of an equal share if that is less.
+const GUARANTEED_DIVISOR: usize = 100;
+
 /// A longer payload takes over a millisecond to decode, and must not block a thread of the runtime.
 const INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// How many such payloads are decoded at once.
+const DECODERS_MAX: usize = 8;
 
 /// After this many minutes, a write has reached the local series store or has failed.
 const PENDING_MINUTES_MAX: u8 = 2;
@@ -56,8 +66,6 @@ struct LastSample {
     value_hash: u64,
     /// The series has no sample after this time, as far as this broker knows.
     newest_ms: i64,
-    /// The partition of its record, if that was known at its admission.
-    partition: Option<PartitionId>,
     idle_minutes: u8,
 }
 
@@ -86,11 +94,23 @@ struct SeriesUsage {
     /// The memory of the series that the local stores had at the last refresh, and of those reserved for them, in bytes.
     active_bytes: usize,
     reserved_bytes: usize,
+    /// The memory of the series of alerts at the last refresh, which is not a part of `active_bytes`.
+    alert_bytes: usize,
     /// The memory of the active and the reserved series of each account's topics. Clients without a quota are `None`.
     account_bytes: HashMap<Option<Arc<str>>, usize>,
     topics: HashMap<Arc<str>, TopicUsage>,
     reserved: HashMap<SeriesHash, ReservedSeries>,
     last_samples: HashMap<SeriesHash, LastSample>,
+    /// The last report of each other live broker.
+    peers: BTreeMap<BrokerId, SeriesReport>,
+}
+
+/// What a broker tells the others about the memory of its active series, in bytes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeriesReport {
+    bytes: usize,
+    /// The accounts that have written more than their guaranteed part through this broker.
+    account_bytes: BTreeMap<String, usize>,
 }
 
 /// The active series on the broker that has the replica of a source's partition.
@@ -149,6 +169,8 @@ pub struct SeriesLimiter {
     pub config: SeriesConfig,
     hasher: RandomState,
     usage: Mutex<SeriesUsage>,
+    /// An account decodes one long payload at a time, because that takes many times its size.
+    decoder_locks: [Mutex<()>; DECODERS_MAX],
 }
 
 /// The samples of one record or request. If it is dropped without [`Self::commit`], they no longer count.
@@ -156,8 +178,6 @@ pub struct SeriesReservation {
     limiter: Arc<SeriesLimiter>,
     principal: Principal,
     has_headroom: bool,
-    /// The partition, if the samples are those of one record.
-    partition: Option<PartitionId>,
     /// The series that were reserved, and their size by topic.
     reserved: Vec<SeriesHash>,
     reserved_by_topic: HashMap<Arc<str>, SeriesSize>,
@@ -168,6 +188,11 @@ pub struct SeriesReservation {
 
 fn stores(partitions: &[Arc<Partition>]) -> impl Iterator<Item = &Tsdb> {
     partitions.iter().map(|partition| &partition.series().tsdb)
+}
+
+/// Returns the memory of all active series, in bytes.
+fn all_bytes(partitions: &[Arc<Partition>]) -> usize {
+    stores(partitions).map(|tsdb| tsdb.stats().active_series.bytes).sum()
 }
 
 fn is_active(partitions: &[Arc<Partition>], series: &str) -> bool {
@@ -276,7 +301,39 @@ impl SeriesUsage {
 
 impl SeriesLimiter {
     pub fn new(config: SeriesConfig) -> Self {
-        Self { config, hasher: RandomState::default(), usage: Mutex::default() }
+        Self {
+            config,
+            hasher: RandomState::default(),
+            usage: Mutex::default(),
+            decoder_locks: Default::default(),
+        }
+    }
+
+    /// Returns what the other brokers need to admit series.
+    pub fn report(&self) -> SeriesReport {
+        let bytes_min = self.config.series_max / GUARANTEED_DIVISOR * SeriesSize::BYTES_MIN;
+        let usage = self.usage.lock();
+        let mut account_bytes = BTreeMap::new();
+        for (account, bytes) in &usage.account_bytes {
+            if let Some(account) = account
+                && *bytes > bytes_min
+            {
+                account_bytes.insert(account.to_string(), *bytes);
+            }
+        }
+        SeriesReport { bytes: usage.active_bytes + usage.reserved_bytes, account_bytes }
+    }
+
+    /// Replaces the reports of the other brokers.
+    pub fn set_peers(&self, reports: BTreeMap<BrokerId, SeriesReport>) {
+        self.usage.lock().peers = reports;
+    }
+
+    /// Returns the memory of the active series on the fullest of some other brokers, in bytes.
+    fn peer_bytes(&self, brokers: &[BrokerId]) -> usize {
+        let usage = self.usage.lock();
+        let reports = brokers.iter().filter_map(|broker| usage.peers.get(broker));
+        reports.map(|report| report.bytes).max().unwrap_or_default()
     }
 
     /// Returns the retention of samples that is in force, in milliseconds.
@@ -289,9 +346,15 @@ impl SeriesLimiter {
     pub fn refuse(&self, principal: &Principal, limit: SeriesLimit) -> String {
         let SeriesConfig { series_max, source_series_max, .. } = self.config;
         match limit {
-            SeriesLimit::Total => format!(
-                "the broker has reached its limit of {series_max} active series (--max-series)"
-            ),
+            SeriesLimit::Total => {
+                // This fires the rule `quota-exceeded`. A host's new containers are not monitored meanwhile.
+                if principal.quota_account().is_some() {
+                    principal.refuse_over_quota(SharedResource::Series, series_max as u64);
+                }
+                format!(
+                    "the broker has reached its limit of {series_max} active series (--max-series)"
+                )
+            }
             SeriesLimit::Account => {
                 principal.refuse_over_quota(SharedResource::Series, series_max as u64)
             }
@@ -307,10 +370,10 @@ impl SeriesLimiter {
     /// Ends the reservations that the stores have taken over, and counts the series again. Returns the memory of the
     /// active series in bytes. It must not be called twice at a time.
     pub(super) fn refresh(&self, partitions: &[Arc<Partition>]) -> usize {
-        let active_bytes = stores(partitions).map(|tsdb| tsdb.stats().active_series.bytes).sum();
+        let all_bytes = all_bytes(partitions);
         let usage = self.usage.lock();
-        if usage.active_bytes == active_bytes && usage.reserved_bytes == 0 {
-            return active_bytes;
+        if usage.active_bytes + usage.alert_bytes == all_bytes && usage.reserved_bytes == 0 {
+            return usage.active_bytes;
         }
         drop(usage);
         run_blocking(|| self.recount(partitions))
@@ -329,7 +392,9 @@ impl SeriesLimiter {
         // In this order, a series that arrives meanwhile counts twice until the next refresh, and never not at all.
         stored.retain(|(_, labels)| is_active(partitions, labels.encoded()));
         let sizes: Vec<_> = topics.iter().map(|topic| active_series(partitions, topic)).collect();
-        let active_bytes = stores(partitions).map(|tsdb| tsdb.stats().active_series.bytes).sum();
+        let alert_bytes =
+            stores(partitions).map(|tsdb| tsdb.active_series_with_prefix("alerts/").bytes).sum();
+        let active_bytes = all_bytes(partitions).saturating_sub(alert_bytes);
 
         let usage = &mut *self.usage.lock();
         for (topic, active) in topics.iter().zip(sizes) {
@@ -348,6 +413,7 @@ impl SeriesLimiter {
             *usage.account_bytes.entry(topic.account.clone()).or_default() += left;
         }
         usage.active_bytes = active_bytes;
+        usage.alert_bytes = alert_bytes;
         active_bytes
     }
 
@@ -378,37 +444,6 @@ impl SeriesLimiter {
         usage.reserved.shrink_to_fit();
     }
 
-    /// Returns the reason if a record that another broker forwards has new series, and this broker has reached its limit.
-    /// A broker without a replica cannot know that.
-    pub fn check_forwarded(
-        &self,
-        partition: &Partition,
-        batch: &RecordBatch,
-    ) -> Result<(), String> {
-        if self.usage.lock().active_bytes / SeriesSize::BYTES_MIN
-            < with_headroom(self.config.series_max)
-        {
-            return Ok(());
-        }
-        let mut is_new = false;
-        let mut sink = SampleVisitor(|series: &str, _, _: SampleValue<'_>| {
-            is_new |= partition.series().tsdb.newest_ms(series).is_none();
-        });
-        let mut decoder = SampleDecoder::new(&mut sink);
-        for record in batch.records().map_while(Result::ok) {
-            if record.topic.starts_with("metrics/") && may_have_samples(record.payload) {
-                decoder.decode(&record);
-            }
-        }
-        if is_new {
-            return Err(format!(
-                "the leader has reached its limit of {} active series (--max-series)",
-                self.config.series_max
-            ));
-        }
-        Ok(())
-    }
-
     /// Admits all samples of a record for the partition `target`, or none.
     ///
     /// # Errors
@@ -422,10 +457,13 @@ impl SeriesLimiter {
     ) -> Result<(), StoreError> {
         let mut reservation = SeriesReservation::new(self.clone(), principal.clone());
         reservation.has_headroom = true;
-        reservation.partition = Some(target);
         let mut add = || reservation.add_record(record, partitions, target);
         if record.payload.len() > INLINE_BYTES_MAX {
-            run_blocking(add)?
+            let index = self.hasher.hash_one(principal.name()) as usize % DECODERS_MAX;
+            run_blocking(|| {
+                let _guard = self.decoder_locks[index].lock();
+                add()
+            })?
         } else {
             add()?
         }
@@ -440,7 +478,6 @@ impl SeriesReservation {
             limiter,
             principal,
             has_headroom: false,
-            partition: None,
             reserved: Vec::new(),
             reserved_by_topic: HashMap::default(),
             reserved_bytes: 0,
@@ -462,16 +499,21 @@ impl SeriesReservation {
     ) -> Result<(), StoreError> {
         let related =
             LazyCell::new(|| partitions.related(partitions.streams().for_topic(record.topic)));
+        let limiter = self.limiter.clone();
         let source = || SeriesSource {
             topic: record.topic,
             partitions: &related,
-            remote: partitions.local(target).is_none().then(RemoteUsage::default),
+            remote: partitions.get(target).filter(|proxy| !proxy.is_local()).map(|proxy| {
+                RemoteUsage {
+                    broker_bytes: limiter.peer_bytes(&proxy.replica_brokers()),
+                    ..RemoteUsage::default()
+                }
+            }),
         };
 
         let mut limit = None;
         let mut searches_left = FIELDS_MAX;
         let mut has_conflict = false;
-        let mut conflicts_elsewhere = 0;
         let mut newest_ms = None;
         let mut sink = SampleVisitor(|series: &str, ms, value: SampleValue<'_>| {
             if limit.is_some() {
@@ -485,7 +527,6 @@ impl SeriesReservation {
                 // Metadata gets the next free millisecond.
                 Ok(SampleOutcome::Conflict) if labels::value(series, FIELD) != METADATA_FIELD => {
                     has_conflict = true;
-                    conflicts_elsewhere += u64::from(self.is_conflict_elsewhere(&sample, &related));
                 }
                 Ok(_) => {}
                 Err(exceeded) => limit = Some(exceeded),
@@ -504,15 +545,11 @@ impl SeriesReservation {
         let now_ms = (record.time_us / 1000).cast_signed();
         let is_expired =
             newest_ms.is_some_and(|ms| now_ms - ms > self.limiter.retention_ms(partitions));
-        let report = |reason, count| {
-            if let Some(partition) = partitions.default.first() {
-                partition.series().shared.irregular_samples.add(record.topic, reason, count);
-            }
-        };
         if decoded.is_from_agent || decoded.has_only_text {
             // No alert may depend on the clock of a host.
-            if is_expired {
-                report(Irregularity::Expired, 1);
+            if is_expired && let Some(partition) = partitions.default.first() {
+                let irregular_samples = &partition.series().shared.irregular_samples;
+                irregular_samples.add(record.topic, Irregularity::Expired, 1);
             }
         } else if is_expired {
             let text = "the sample is older than the history's retention (--series-retention, or `aklight retention`): check its ts";
@@ -523,30 +560,7 @@ impl SeriesReservation {
                 record.topic
             )));
         }
-
-        if conflicts_elsewhere > 0 && !decoded.has_only_text {
-            report(Irregularity::Conflict, conflicts_elsewhere);
-        }
         Ok(())
-    }
-
-    /// Whether the value with which a sample conflicts is in another partition. No store will then notice the conflict.
-    fn is_conflict_elsewhere(&self, sample: &NewSample<'_>, related: &[Arc<Partition>]) -> bool {
-        let hash = self.limiter.hasher.hash_one(sample.series);
-        let last = self.limiter.usage.lock().last_samples.get(&hash).copied();
-        if let Some(last) = last
-            && last.ms == sample.ms
-            && last.partition.is_some()
-        {
-            return last.partition != self.partition;
-        }
-
-        let others: Vec<_> = related
-            .iter()
-            .filter(|partition| Some(partition.id) != self.partition)
-            .cloned()
-            .collect();
-        StoredState::read(&others, sample, &mut 1).has_conflict
     }
 
     /// Adds a sample, and reserves its series if that is new. The functions are not called for the usual sample, which
@@ -562,13 +576,8 @@ impl SeriesReservation {
     ) -> Result<SampleOutcome, SeriesLimit> {
         let hash = self.limiter.hasher.hash_one(sample.series);
         let value_hash = self.limiter.hasher.hash_one(sample.value);
-        let mut new = LastSample {
-            ms: sample.ms,
-            value_hash,
-            newest_ms: sample.ms,
-            partition: self.partition,
-            idle_minutes: 0,
-        };
+        let mut new =
+            LastSample { ms: sample.ms, value_hash, newest_ms: sample.ms, idle_minutes: 0 };
 
         let is_known = match self.limiter.usage.lock().last_samples.get_mut(&hash) {
             Some(last) if sample.ms > last.newest_ms => {
@@ -677,6 +686,12 @@ impl SeriesReservation {
             used_bytes = own_bytes.max(remote.broker_bytes + self.reserved_bytes);
         }
 
+        // A topic that is written through several brokers counts at each, but nobody holds more than all do.
+        let reported =
+            |report: &SeriesReport| report.account_bytes.get(account.as_deref()?).copied();
+        let peer_bytes: usize = usage.peers.values().filter_map(reported).sum();
+        let own_bytes = own_bytes.max((own_bytes + peer_bytes).min(used_bytes));
+
         let config = &self.limiter.config;
         let limit = |count| if self.has_headroom { with_headroom(count) } else { count };
         let in_series = |bytes: usize| bytes.div_ceil(SeriesSize::BYTES_MIN) as u64;
@@ -685,9 +700,14 @@ impl SeriesReservation {
             used: in_series(used_bytes),
             limit: limit(config.series_max) as u64,
         };
-        if in_series(used_bytes + size.bytes) > quota.limit {
+        let guaranteed = config.series_max / GUARANTEED_DIVISOR.max(2 * usage.account_bytes.len());
+        let is_guaranteed = self.has_headroom
+            && account.is_some()
+            && in_series(own_bytes + size.bytes) <= guaranteed as u64;
+
+        if !is_guaranteed && in_series(used_bytes + size.bytes) > quota.limit {
             Err(SeriesLimit::Total)
-        } else if account.is_some() && in_series(size.bytes) > quota.remaining() {
+        } else if !is_guaranteed && account.is_some() && in_series(size.bytes) > quota.remaining() {
             Err(SeriesLimit::Account)
         } else if topic_count >= limit(config.source_series_max)
             && !source.topic.starts_with(series::RULES_PREFIX)
