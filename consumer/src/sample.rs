@@ -10,7 +10,10 @@ use serde_json::{Map, Value};
 
 /// The maximum length of a unit, in characters. A channel refuses a notification that is too long, together with the
 /// alerts of other sources that are in it.
-const UNIT_CHARS_MAX: usize = 64;
+pub(crate) const UNIT_CHARS_MAX: usize = 64;
+
+/// The maximum length of a name that the consumer takes from a record and keeps, in bytes. It is that of a topic.
+pub(crate) const NAME_BYTES_MAX: usize = aklight_common::limits::TOPIC_BYTES_MAX;
 
 /// The field that a rule compares if the rule names no field. Source: docs/reference/monitoring.md.
 pub(crate) const VALUE: &str = "value";
@@ -188,6 +191,11 @@ impl Sample {
             Value::Bool(false) => Some("false"),
             _ => None,
         }
+    }
+
+    /// Like [`Self::text`], for a name or an id that the consumer keeps. It is `None` if the text is too long for one.
+    pub(crate) fn name(&self, field: &str) -> Option<&str> {
+        self.text(field).filter(|text| text.len() <= NAME_BYTES_MAX)
     }
 
     /// Returns the boolean in a field of the payload, which may also be written as 1 or 0.

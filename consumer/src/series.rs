@@ -7,13 +7,15 @@ use std::sync::Arc;
 use aklight_common::labels::{Labels, NAME};
 use aklight_common::sample::Value;
 use aklight_common::series::{
-    self, MetricMetadata, MetricType, OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, SeriesRecord,
+    self, MetricMetadata, MetricType, OWN_JOB, OWN_PREFIX, RULES_PREFIX, SeriesRecord,
 };
 use aklight_common::{Pattern, Topic};
 
 use crate::rules::Rule;
 use crate::rules::evaluator::TOPICS_MAX;
-use crate::sample::{SERIES_INTERVAL_MS_DEFAULT, Sample, SampleError};
+use crate::sample::{
+    NAME_BYTES_MAX, SERIES_INTERVAL_MS_DEFAULT, Sample, SampleError, UNIT_CHARS_MAX,
+};
 
 /// The longest estimate of a sampling interval, in milliseconds. A longer gap counts as a pause of the sender.
 const INTERVAL_MS_MAX: u64 = 300_000;
@@ -21,6 +23,9 @@ const INTERVAL_MS_MAX: u64 = 300_000;
 /// The number of recent periods of a delta series that are kept to detect duplicates. The OpenTelemetry collector has
 /// up to ten requests in flight.
 const DELTA_PERIODS_MAX: usize = 12;
+
+/// The part of a scrape's error that rules see, in bytes. A notification shows less.
+const ERROR_BYTES_MAX: usize = 1024;
 
 /// Returns the patterns of the topics in which the records for the series topics of a pattern are stored.
 pub(crate) fn source_patterns(pattern: &Pattern) -> Vec<Pattern> {
@@ -44,7 +49,10 @@ pub(crate) struct SeriesExpander {
     other_patterns: Vec<Pattern>,
     /// If not empty, only series whose own topic or whose source's topic matches one of these are selected.
     pub(crate) scope: Vec<Pattern>,
-    metadata: HashMap<String, MetricMetadata>,
+    /// The metadata of the metrics that a rule may match, by the topic of their source and their name. The type decides what
+    /// a decrease means, so one source must not set it for another.
+    metadata: HashMap<String, HashMap<String, MetricMetadata>>,
+    metadata_count: usize,
     states: HashMap<Topic, SeriesState>,
 }
 
@@ -75,63 +83,80 @@ impl SeriesExpander {
         self.other_patterns.iter().any(|pattern| pattern.matches(topic.as_str()))
     }
 
-    /// Returns the samples of a record that a rule matches, or `None` if the record is not that of a source.
-    pub(crate) fn expand(
-        &mut self,
-        topic: &Topic,
-        payload: &[u8],
-    ) -> Option<Vec<(Topic, Result<Sample, SampleError>)>> {
+    /// Parses a record, and keeps its metadata. Returns `None` if the record is not that of a source.
+    pub(crate) fn parse_record(&mut self, topic: &Topic, payload: &[u8]) -> Option<SeriesRecord> {
         let is_source =
             series::source(topic.as_str()).is_some() && series::parts(topic.as_str()).is_none();
         if !is_source && !topic.as_str().starts_with(OWN_PREFIX) {
             return None;
         }
-        let (record, mut samples) = (SeriesRecord::parse(topic.as_str(), payload)?, Vec::new());
-        if self.metadata.len() < TOPICS_MAX {
-            let without_help =
-                |it: &MetricMetadata| MetricMetadata { help: String::new(), ..it.clone() };
-            self.metadata.extend(
-                record.header.metadata.iter().map(|(name, it)| (name.clone(), without_help(it))),
-            );
-        }
-        for (field, value) in record.samples() {
-            // A name in quotes is inside the braces.
-            let name = field.split('{').next().unwrap_or_default();
-            let may_match = self
-                .selectors
-                .iter()
-                .any(|(_, fixed)| name.is_empty() || fixed.as_ref().is_none_or(|it| it == name));
-            let Some((value, labels)) =
-                value.filter(|_| may_match).and_then(|value| Some((value, record.labels(field)?)))
-            else {
-                continue;
-            };
-            let series_topic = series::series_topic(&labels);
-            let in_scope = self.scope.is_empty()
-                || self
-                    .scope
-                    .iter()
-                    .any(|it| it.matches(&series_topic) || it.matches(topic.as_str()));
-            let is_selected = in_scope
-                && self.selectors.iter().any(|(pattern, _)| pattern.matches(&series_topic));
-            if let Some(series_topic) = Topic::new(&series_topic).ok().filter(|_| is_selected) {
-                let expanded = self.samples_of(&series_topic, &record.header, &labels, value);
-                samples.extend(expanded.into_iter().map(|sample| (series_topic.clone(), sample)));
+        let mut record = SeriesRecord::parse(topic.as_str(), payload)?;
+
+        // The error and the unit are copied into each sample.
+        let error = &mut record.header.error;
+        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+        for (name, metadata) in &record.header.metadata {
+            let may_match = self.selectors.iter().any(|(_, fixed)| {
+                fixed
+                    .as_ref()
+                    .is_none_or(|fixed| series::family_names(fixed).any(|family| family == name))
+            });
+            if may_match && self.metadata_count < TOPICS_MAX && name.len() <= NAME_BYTES_MAX {
+                let unit = metadata.unit.chars().take(UNIT_CHARS_MAX).collect();
+                let kept = MetricMetadata { r#type: metadata.r#type, unit, help: String::new() };
+                let of_source = self.metadata.entry(record.source_topic.clone()).or_default();
+                self.metadata_count += usize::from(of_source.insert(name.clone(), kept).is_none());
             }
         }
-        Some(samples)
+        Some(record)
+    }
+
+    /// Returns the topic and the samples for one field of a record, if a rule matches it. All samples of a record together
+    /// can take a thousand times its size, because each has the labels of the source.
+    pub(crate) fn expand(
+        &mut self,
+        topic: &Topic,
+        record: &SeriesRecord,
+        field: &str,
+        value: &Value,
+    ) -> Option<(Topic, Vec<Result<Sample, SampleError>>)> {
+        // A name in quotes is inside the braces.
+        let name = field.split('{').next().unwrap_or_default();
+        let may_match = self
+            .selectors
+            .iter()
+            .any(|(_, fixed)| name.is_empty() || fixed.as_ref().is_none_or(|fixed| fixed == name));
+        if !may_match {
+            return None;
+        }
+
+        let labels = record.labels(field)?;
+        let series_topic = series::series_topic(&labels);
+        let in_scope = self.scope.is_empty()
+            || self
+                .scope
+                .iter()
+                .any(|scope| scope.matches(&series_topic) || scope.matches(topic.as_str()));
+        if !in_scope || !self.selectors.iter().any(|(pattern, _)| pattern.matches(&series_topic)) {
+            return None;
+        }
+
+        let series_topic = Topic::new(&series_topic).ok()?;
+        let samples = self.samples_of(&series_topic, record, &labels, value);
+        Some((series_topic, samples))
     }
 
     fn samples_of(
         &mut self,
         topic: &Topic,
-        header: &RecordHeader,
+        record: &SeriesRecord,
         labels: &Labels,
         value: &Value,
     ) -> Vec<Result<Sample, SampleError>> {
+        let header = &record.header;
         let name = labels.get(NAME);
         let metadata = series::family_names(name)
-            .find_map(|name| self.metadata.get(name))
+            .find_map(|name| self.metadata.get(&record.source_topic)?.get(name))
             .cloned()
             .unwrap_or_else(|| {
                 // The metadata is repeated only once an hour, and remote write 1.0 has none.

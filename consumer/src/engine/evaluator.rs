@@ -3,7 +3,7 @@
 //! The rules in effect are those of the rules file, the built-in ones, those that users added in the web UI, and those
 //! in the labels of containers.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::take;
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use crate::alerts::actions::ALL_RULES;
 use crate::alerts::state::AlertState;
 use crate::alerts::{Alert, ConsumerState};
 use crate::rules::container::host_of;
+use crate::rules::container::with_prefix;
 use crate::rules::container_names::ContainerNames;
 use crate::rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
 use crate::rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
@@ -59,7 +60,7 @@ pub(super) struct AlertEvaluator {
     overflow: Option<String>,
     /// The hosts that users have removed from monitoring and that have sent no samples since.
     removed_hosts: HashSet<String>,
-    units: HashMap<Topic, String>,
+    units: BTreeMap<Topic, String>,
     invalid_payloads: HashMap<Topic, u64>,
 }
 
@@ -85,7 +86,7 @@ impl AlertEvaluator {
             rejection: None,
             overflow: None,
             removed_hosts: HashSet::new(),
-            units: HashMap::new(),
+            units: BTreeMap::new(),
             invalid_payloads: HashMap::new(),
         };
         evaluator.apply_rules();
@@ -224,9 +225,8 @@ impl AlertEvaluator {
         rule: &'a str,
         pattern: &'a Pattern,
     ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a AlertInstanceState)> {
-        self.rules.firing().filter(move |(candidate, topic, _)| {
-            (rule == ALL_RULES || candidate.name == rule) && pattern.matches(topic.as_str())
-        })
+        let firing = self.rules.firing(pattern);
+        firing.filter(move |(candidate, ..)| rule == ALL_RULES || candidate.name == rule)
     }
 
     /// Describes the current state of the alerts that [`Self::firing`] returns.
@@ -288,9 +288,9 @@ impl AlertEvaluator {
         now_ms: u64,
     ) -> Vec<AlertTransition> {
         self.context.rename(from, to);
-        let units = take(&mut self.units).into_iter();
-        self.units =
-            units.map(|(topic, unit)| (from.renamed(&topic, to).unwrap_or(topic), unit)).collect();
+        for (topic, unit) in self.remove_units(&from.topic_of(""), |topic| from.owns(topic)) {
+            self.units.extend(from.renamed(&topic, to).map(|renamed| (renamed, unit)));
+        }
         self.rules.rename(from, to, now_ms)
     }
 
@@ -315,9 +315,15 @@ impl AlertEvaluator {
         self.rules.remove_host(producer, now_ms)
     }
 
-    /// Discards the units of topics that get no more samples.
-    pub(super) fn remove_units(&mut self, is_removed: impl Fn(&Topic) -> bool) {
-        self.units.retain(|topic, _| !is_removed(topic));
+    /// Removes the units of some topics that begin with a prefix, and returns them.
+    pub(super) fn remove_units(
+        &mut self,
+        prefix: &str,
+        is_removed: impl Fn(&Topic) -> bool,
+    ) -> Vec<(Topic, String)> {
+        let topics = with_prefix(&self.units, prefix).map(|(topic, _)| topic);
+        let removed: Vec<_> = topics.filter(|topic| is_removed(topic)).cloned().collect();
+        removed.iter().filter_map(|topic| self.units.remove_entry(topic)).collect()
     }
 
     /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.

@@ -21,10 +21,12 @@ pub mod failover;
 mod removals;
 pub(crate) mod replies;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::{BrokerInfo, Message};
+use aklight_common::series::SeriesRecord;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
 use catch_up::CatchUpTracker;
 use checkpointer::Checkpointer;
@@ -42,7 +44,9 @@ use crate::alerts::{
 };
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, SendRequest};
-use crate::rules::container::{BROKERS, belongs_to_host};
+use crate::rules::container::{
+    BROKERS, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX, belongs_to_host,
+};
 use crate::rules::container_names::ContainerUpdate;
 use crate::rules::query::RuleEvaluation;
 use crate::rules::{
@@ -197,17 +201,8 @@ impl Engine {
         }
         let delayed = self.catch_up.on_record(*partition, *offset);
         self.dispatcher.print(|console| console.print_record(message));
-        if let Some(samples) = self.evaluator.series.expand(topic, payload) {
-            for (topic, mut sample) in samples {
-                self.evaluator.context.record_error(&topic, sample.as_ref().ok());
-                match &mut sample {
-                    Ok(sample) => {
-                        sample.delayed |= delayed;
-                        self.evaluate(&topic, sample, now_ms);
-                    }
-                    Err(error) => self.evaluator.on_invalid_sample(&topic, error),
-                }
-            }
+        if let Some(record) = self.evaluator.series.parse_record(topic, payload) {
+            self.on_series_record(topic, &record, delayed, now_ms);
             if !self.evaluator.series.has_source_rule(topic) {
                 return;
             }
@@ -546,17 +541,46 @@ impl Engine {
     /// Handles a record that describes a container (`info/docker/…`). The record either holds the container's labels,
     /// which may define rules, or indicates that the container was removed or renamed. The alerts of a renamed
     /// container continue under the new name, with their mutes and acknowledgements, and without a notification.
+    fn on_series_record(
+        &mut self,
+        source: &Topic,
+        record: &SeriesRecord,
+        delayed: bool,
+        now_ms: u64,
+    ) {
+        let mut evaluated = HashSet::new();
+        for (field, value) in record.samples() {
+            let Some(value) = value else { continue };
+            let Some((topic, samples)) = self.evaluator.series.expand(source, record, field, value)
+            else {
+                continue;
+            };
+            // A series has one value at a time. Each further one could cause an alert event for a few bytes.
+            if !evaluated.insert(topic.clone()) {
+                continue;
+            }
+
+            for mut sample in samples {
+                self.evaluator.context.record_error(&topic, sample.as_ref().ok());
+                match &mut sample {
+                    Ok(sample) => {
+                        sample.delayed |= delayed;
+                        self.evaluate(&topic, sample, now_ms);
+                    }
+                    Err(error) => self.evaluator.on_invalid_sample(&topic, error),
+                }
+            }
+        }
+    }
+
     fn on_info(&mut self, container: Container, info: &Sample, now_ms: u64) {
         match self.evaluator.names.on_info(&container, info) {
             ContainerUpdate::Removed => {
                 let transitions = self.evaluator.remove_container(&container, now_ms);
-                self.remove_topics(|topic| match TopicSubject::from_topic(topic) {
-                    Some(
-                        TopicSubject::Sample(owner, _)
-                        | TopicSubject::Info(owner)
-                        | TopicSubject::Event(owner),
-                    ) => owner == container,
-                    _ => false,
+                let others =
+                    [INFO_PREFIX, EVENTS_PREFIX].map(|prefix| format!("{prefix}{container}"));
+                self.remove_topics(&container.topic_of(""), |topic| {
+                    container.owns(topic) || others.iter().any(|other| other == topic.as_str())
                 });
                 self.on_transitions(&transitions, now_ms);
             }
@@ -579,11 +603,13 @@ impl Engine {
     fn remove_host(&mut self, producer: &str, now_ms: u64) {
         let transitions = self.evaluator.remove_host(producer, now_ms);
         self.on_transitions(&transitions, now_ms);
-        self.remove_topics(|topic| belongs_to_host(topic, producer));
+        let prefix = format!("{SAMPLES_PREFIX}{producer}/");
+        self.remove_topics(&prefix, |topic| belongs_to_host(topic, producer));
     }
 
-    fn remove_topics(&mut self, is_removed: impl Fn(&Topic) -> bool) {
-        self.evaluator.remove_units(&is_removed);
+    /// Forgets topics that get no more records. Those with samples begin with `prefix`.
+    fn remove_topics(&mut self, prefix: &str, is_removed: impl Fn(&Topic) -> bool) {
+        self.evaluator.remove_units(prefix, &is_removed);
         self.checkpointer.remove_topics(&is_removed);
     }
 

@@ -5,11 +5,9 @@
 //! One task sends the records in the order of their sequence numbers, each with PRODUCE_ONCE. A record that was not
 //! removed from the state file before a crash is resent under its old sequence number, and the broker stores it once.
 //!
-//! Many records are in flight at once, because thousands of alerts may fire together. But each topic has only one
-//! record in flight. If it had two, a briefly overloaded broker could store them in the wrong order. The records are
-//! reported as published in the order of their sequence numbers.
-
-use std::collections::HashSet;
+//! Many records are in flight at once, because thousands of alerts may fire together, and one alert may change with each
+//! sample. A broker lets no record overtake one that it has refused. The records are reported as published in the order of
+//! their sequence numbers.
 
 use aklight_client::{ClientConfig, Producer};
 use aklight_common::clock::SharedClock;
@@ -34,20 +32,16 @@ pub async fn publish_alert_events(
 ) {
     let producer = Producer::open(config, next_sequence, clock);
     let mut in_flight = FuturesOrdered::new();
-    let mut topics = HashSet::new();
-    let mut next: Option<AlertEvent> = None;
     let mut forbidden = 0_u64;
     loop {
-        if let Some(ready) = next.take_if(|next| topics.insert(next.topic.clone())) {
-            let AlertEvent { sequence, topic, payload } = ready;
-            // `enqueue` waits if too many records are in flight.
-            let receipt = producer.enqueue(&topic, topic.as_bytes(), payload.as_bytes()).await;
-            assert_eq!(receipt.sequence(), sequence, "sent in order, without a gap");
-            in_flight.push_back(async move { (sequence, topic, receipt.wait().await) });
-        }
         tokio::select! {
+            Some(AlertEvent { sequence, topic, payload }) = alert_events.recv() => {
+                // `enqueue` waits if too many records are in flight.
+                let receipt = producer.enqueue(&topic, topic.as_bytes(), payload.as_bytes()).await;
+                assert_eq!(receipt.sequence(), sequence, "sent in order, without a gap");
+                in_flight.push_back(async move { (sequence, topic, receipt.wait().await) });
+            }
             Some((sequence, topic, result)) = in_flight.next() => {
-                topics.remove(&topic);
                 match result {
                     Ok(_) => {}
                     // The broker has already seen a much higher sequence number from this producer. So this record was
@@ -68,7 +62,6 @@ pub async fn publish_alert_events(
                     return;
                 }
             }
-            Some(event) = alert_events.recv(), if next.is_none() => next = Some(event),
             else => return,
         }
     }

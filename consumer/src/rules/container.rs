@@ -5,14 +5,16 @@
 //! under `info/docker/{producer}` indicates that users removed the host. A consumer writes its own status to
 //! `consumers/{id}`.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Bound;
 
 use aklight_common::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const SAMPLES_PREFIX: &str = "metrics/docker/";
 pub(crate) const INFO_PREFIX: &str = "info/docker/";
-const EVENTS_PREFIX: &str = "events/docker/";
+pub(crate) const EVENTS_PREFIX: &str = "events/docker/";
 const CONSUMERS_PREFIX: &str = "consumers/";
 /// The prefix of the topics of the brokers' states. The consumer creates their samples itself.
 pub(crate) const BROKERS: &str = "cluster/brokers/";
@@ -104,6 +106,16 @@ pub(crate) fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
     let rest =
         topic.as_str().strip_prefix(SAMPLES_PREFIX).and_then(|rest| rest.strip_prefix(producer));
     rest.is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns the entries whose topics begin with a prefix. A record must not cause a scan of all topics, because any host
+/// could then delay the alerts of all others.
+pub(crate) fn with_prefix<'a, T>(
+    by_topic: &'a BTreeMap<Topic, T>,
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a Topic, &'a T)> {
+    let following = by_topic.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+    following.take_while(move |(topic, _)| topic.as_str().starts_with(prefix))
 }
 
 /// Returns the name of the host that a topic is about. The topic may hold samples, descriptions or events of

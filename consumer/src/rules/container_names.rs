@@ -62,24 +62,29 @@ impl ContainerNames {
 
     /// Processes a record under `info/docker/…`, which describes a container.
     pub fn on_info(&mut self, container: &Container, info: &Sample) -> ContainerUpdate {
-        let id = (container.producer.clone(), info.text("id").unwrap_or_default().to_owned());
+        let id = (container.producer.clone(), info.name("id").unwrap_or_default().to_owned());
+        let is_tracked =
+            !id.1.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&id));
         self.former_names.remove(container);
         if info.value == 0.0 {
-            let Some(name) = info.text("renamed") else {
+            let Some(name) = info.name("renamed") else {
                 self.by_id.remove(&id);
                 return ContainerUpdate::Removed;
             };
             let to = Container { name: name.to_owned(), ..container.clone() };
-            self.by_id.insert(id, to.clone());
+            if is_tracked {
+                self.by_id.insert(id, to.clone());
+            }
             return ContainerUpdate::Renamed(container.clone(), to);
         }
-        if id.1.is_empty() || (self.by_id.len() >= CONTAINERS_MAX && !self.by_id.contains_key(&id))
-        {
+        if !is_tracked {
             return ContainerUpdate::Present;
         }
         match self.by_id.insert(id, container.clone()) {
             Some(before) if info.text("formerly") == Some(&before.name) => {
-                self.former_names.insert(before.clone());
+                if self.former_names.len() < CONTAINERS_MAX {
+                    self.former_names.insert(before.clone());
+                }
                 ContainerUpdate::Renamed(before, container.clone())
             }
             _ => ContainerUpdate::Present,
@@ -108,6 +113,20 @@ mod tests {
     const WEB: &str = r#"{"value":1,"id":"a"}"#;
     const SHOP: &str = r#"{"value":1,"id":"a","formerly":"web"}"#;
     const LAST: &str = r#"{"value":0,"id":"a","renamed":"shop"}"#;
+
+    #[test]
+    fn the_length_and_the_number_of_the_kept_names_are_limited() {
+        let mut names = ContainerNames::default();
+        let long = "x".repeat(1000);
+        on_info(&mut names, "web", &format!(r#"{{"value":1,"id":"{long}"}}"#));
+        on_info(&mut names, "web", &format!(r#"{{"value":0,"id":"a","renamed":"{long}"}}"#));
+        assert_eq!(names.iter().count(), 0);
+
+        for id in 0..=CONTAINERS_MAX {
+            on_info(&mut names, "web", &format!(r#"{{"value":0,"id":"{id}","renamed":"shop"}}"#));
+        }
+        assert_eq!(names.iter().count(), CONTAINERS_MAX);
+    }
 
     #[test]
     fn a_rename_is_detected_in_either_record_order() {

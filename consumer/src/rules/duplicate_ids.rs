@@ -51,7 +51,7 @@ impl DuplicateIdDetector {
     pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
         // A sample that is marked `late` may have been spooled by an earlier process of the producer. So it does not
         // prove that the process that measured it is still running.
-        let instance = sample.text("instance").filter(|_| sample.flag("late") != Some(true))?;
+        let instance = sample.name("instance").filter(|_| sample.flag("late") != Some(true))?;
         if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
             return None;
         }

@@ -18,13 +18,13 @@ mod staleness;
 pub mod warnings;
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
-use super::container::{BROKERS, belongs_to_host, container_of, host_of};
+use self::quota::SampleSource;
+use super::container::{BROKERS, SAMPLES_PREFIX, container_of, host_of, with_prefix};
 use super::duplicate_ids::DuplicateIdDetector;
 use super::labels::{self, LabelRules};
 use super::state_machine::{
@@ -146,10 +146,10 @@ impl RuleEvaluator {
             if states.is_empty() {
                 return EvalResult::NoRule;
             }
-            let (sources, usage) =
-                (quota::sources_of(topic.as_str()), (self.topics.len(), TOPICS_MAX));
-            let existing = self.topics.keys().flat_map(|it| quota::sources_of(it.as_str()));
-            if !self.topic_quota.admit(sources, usage, existing, now_ms) {
+            let source = SampleSource::from_topic(topic.as_str());
+            let usage = (self.topics.len(), TOPICS_MAX);
+            let existing = self.topics.keys().map(|topic| SampleSource::from_topic(topic.as_str()));
+            if !self.topic_quota.admit(source, usage, existing, now_ms) {
                 return EvalResult::TooManyTopics;
             }
             self.topics.insert(topic.clone(), states);
@@ -219,9 +219,10 @@ impl RuleEvaluator {
         }
         let existing = self.containers.get(&container);
         let is_unchanged = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
-        let (source, usage) =
-            (std::iter::once(&*container.producer), (self.containers.len(), CONTAINERS_MAX));
-        let producers = self.containers.keys().map(|it| &*it.producer);
+        let source = SampleSource::from_host(&container.producer);
+        let usage = (self.containers.len(), CONTAINERS_MAX);
+        let producers =
+            self.containers.keys().map(|other| SampleSource::from_host(&other.producer));
         if is_unchanged
             || (existing.is_none() && !self.label_quota.admit(source, usage, producers, now_ms))
         {
@@ -300,9 +301,7 @@ impl RuleEvaluator {
         members: &[Topic],
         now_ms: u64,
     ) -> Vec<AlertTransition> {
-        let topics = self.topics.range::<str, _>((Bound::Included(BROKERS), Bound::Unbounded));
-        let topics =
-            topics.map(|(topic, _)| topic).take_while(|it| it.as_str().starts_with(BROKERS));
+        let topics = with_prefix(&self.topics, BROKERS).map(|(topic, _)| topic);
         let removed: Vec<_> = topics.filter(|topic| !members.contains(topic)).cloned().collect();
         self.end_all(&removed, "it was removed from the cluster", now_ms)
     }
@@ -311,8 +310,10 @@ impl RuleEvaluator {
     /// that.
     pub(crate) fn remove_host(&mut self, producer: &str, now_ms: u64) -> Vec<AlertTransition> {
         self.containers.retain(|container, _| container.producer != producer);
-        let topics = self.topics.keys().filter(|topic| belongs_to_host(topic, producer));
-        self.end_all(&topics.cloned().collect::<Vec<_>>(), HOST_REMOVED, now_ms)
+        let prefix = format!("{SAMPLES_PREFIX}{producer}/");
+        let topics: Vec<_> =
+            with_prefix(&self.topics, &prefix).map(|(topic, _)| topic.clone()).collect();
+        self.end_all(&topics, HOST_REMOVED, now_ms)
     }
 
     /// Stops monitoring a consumer that a user has removed, so that its missing status reports cause no alert. Returns
@@ -422,9 +423,21 @@ impl RuleEvaluator {
         self.orphaned.clear();
     }
 
-    /// Returns every topic that is firing, with its rule and state.
-    pub(crate) fn firing(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &AlertInstanceState)> {
-        self.states().filter(|(_, _, state)| state.is_firing())
+    /// Returns the firing alerts of a pattern's topics. It visits only the topics that begin like the pattern.
+    pub(crate) fn firing<'a>(
+        &'a self,
+        pattern: &'a Pattern,
+    ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a AlertInstanceState)> {
+        // `a/#` also matches `a`.
+        let text = pattern.as_str().strip_suffix("/#").unwrap_or(pattern.as_str());
+        let prefix = text.split(['+', '#']).next().unwrap_or_default();
+        let orphaned = self.orphaned.iter().map(|(topic, rule, state)| (rule, topic, state));
+        let current = with_prefix(&self.topics, prefix).flat_map(|(topic, states)| {
+            states.iter().map(move |(rule, state)| (rule, topic, state))
+        });
+        orphaned
+            .chain(current)
+            .filter(|(_, topic, state)| state.is_firing() && pattern.matches(topic.as_str()))
     }
 
     /// Restores the saved alert state of a rule for a topic. If the rule was removed or no longer matches the topic,
@@ -494,7 +507,9 @@ impl RuleEvaluator {
     }
 
     fn topics_of(&self, container: &Container) -> Vec<Topic> {
-        self.topics.keys().filter(|topic| container.owns(topic)).cloned().collect()
+        let prefix = container.topic_of("");
+        let topics = with_prefix(&self.topics, &prefix).map(|(topic, _)| topic);
+        topics.filter(|topic| container.owns(topic)).cloned().collect()
     }
 
     /// Returns the rules that apply to a topic, each with a new state. A container's labels can add rules of their own.

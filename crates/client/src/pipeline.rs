@@ -25,9 +25,8 @@
 //! If the reply for a record is `unavailable` for [`STUCK_MS_MAX`], the connection is closed, because
 //! the broker may be partitioned from a leader that the next broker can reach.
 //!
-//! Records are sent in the order of their sequence numbers, even after a reconnection. Only a temporary error (`busy`,
-//! `unavailable`) can change the order in which they are stored: a record that was already in flight behind the
-//! rejected one may be stored before it.
+//! Records are sent in the order of their sequence numbers, even after a reconnection. After a temporary error, the broker
+//! also refuses the records of that partition that are in flight behind the rejected one, so they are stored in that order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;

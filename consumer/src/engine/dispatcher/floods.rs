@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use super::Dispatcher;
 use crate::alerts::state::GROUP_MAX;
 use crate::alerts::{Alert, Destination, PendingNotification};
-use crate::rules::evaluator::quota::sources_of;
+use crate::rules::evaluator::quota::SampleSource;
 use crate::rules::{ChangeKind, Channel};
 
 /// The number of alerts that are sent with their details. They fill two notifications.
@@ -42,7 +42,7 @@ impl Dispatcher {
         fallback: &[Channel],
         (due_ms, now_ms): (u64, u64),
     ) -> bool {
-        let source = sources_of(&alert.topic).last().unwrap_or_default();
+        let source = SampleSource::from_topic(&alert.topic).name();
         let key = (destination.clone(), alert.rule.clone(), source.to_owned());
         if self.floods.get(&key).is_none_or(|it| now_ms.abs_diff(it.last_alert_ms) >= PAUSE_MS) {
             self.floods.retain(|_, it| {
@@ -52,8 +52,9 @@ impl Dispatcher {
                 .notifications
                 .iter()
                 .filter(|it| it.destination == *destination && it.sid.is_none());
-            let is_similar =
-                |it: &&Alert| it.rule == alert.rule && sources_of(&it.topic).last() == Some(source);
+            let is_similar = |other: &&Alert| {
+                other.rule == alert.rule && SampleSource::from_topic(&other.topic).name() == source
+            };
             if pending
                 .flat_map(PendingNotification::alerts)
                 .filter(is_similar)

@@ -28,6 +28,8 @@ pub(super) struct Session {
     /// For each partition, the offset of the next record to push.
     next: PartitionOffsets,
     is_pushing: bool,
+    /// The last sequence number that was refused because of [`BrokerState::busy`], until the producer repeats.
+    refused_sequence: Option<u64>,
 }
 
 impl Session {
@@ -85,6 +87,7 @@ impl BrokerState {
             patterns: Vec::new(),
             next: end_offsets(&self.partitions),
             is_pushing: false,
+            refused_sequence: None,
         };
         self.connections += 1;
         self.sessions.insert(self.connections, session);
@@ -133,7 +136,7 @@ impl BrokerState {
                 assert!(!producer.is_empty(), "a producer registers before it sends");
                 let record =
                     StoredRecord { producer, sequence, ..StoredRecord::new(topic, key, payload) };
-                match self.check_record(&record, &mut session.plan) {
+                match self.check_record(&record, session) {
                     Some(refusal) => refusal,
                     None => return self.produce_once(record, session, out),
                 }
@@ -212,8 +215,9 @@ impl BrokerState {
     fn check_record(
         &mut self,
         record: &StoredRecord,
-        plan: &mut FaultPlan,
+        session: &mut Session,
     ) -> Option<Reply<'static>> {
+        let plan = &mut session.plan;
         if let Some(index) = plan.rejections.iter().position(|(it, _)| *it == record.sequence) {
             return Some(error(plan.rejections.remove(index).1, "injected by the fault plan"));
         }
@@ -223,8 +227,14 @@ impl BrokerState {
         if self.refuses_leases && is_lease(record) {
             return Some(error(ErrorCode::Forbidden, "not yours"));
         }
+        // As at a real broker, no record overtakes a refused one.
+        if session.refused_sequence.take().is_some_and(|refused| record.sequence > refused) {
+            session.refused_sequence = Some(record.sequence);
+            return Some(error(ErrorCode::Busy, "an earlier record was refused"));
+        }
         if self.busy > 0 && record.topic.starts_with("alerts/") {
             self.busy -= 1;
+            session.refused_sequence = Some(record.sequence);
             return Some(error(ErrorCode::Busy, "later"));
         }
         // This simplifies the rule of a real broker, which remembers the highest numbers however far apart they are.
