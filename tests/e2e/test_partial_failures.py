@@ -151,3 +151,19 @@ def test_a_key_has_one_partition_in_all_protocols(start_cluster, partitioner):
     assert len({(record.key, record.partition) for record in cluster[1].records("t")}) == len(keys)
     assert produce_with("fnv1a_random")
     assert not produce_with(partitioner)
+
+
+def test_no_tombstone_misses_a_key_that_kafka_has_moved_between_older_partitions(start_cluster):
+    cluster = start_cluster(1, auth=True, kafka=True)
+    cluster.add_stream("t", "t", 2, cleanup="compact")
+    cluster.admin("stream", "set", "t", "--partitions=3")
+    keys = [f"key{number}" for number in range(100)]
+
+    producer = kafka_clients.producer(cluster, kafka_clients.login(cluster.key) | {"partitioner": "murmur2_random"})
+    for key in keys:
+        producer.produce("t", "value", key)
+    assert producer.flush(30) == 0
+    with cluster[1].connect() as connection:
+        for key in keys:
+            connection.request(f"PRODUCE_WITH||t|{key}|\\0")
+    assert len({(record.key, record.partition) for record in cluster[1].records("t")}) == len(keys)

@@ -71,6 +71,16 @@ impl Stream {
         self.key_routing.hashes.first().unwrap_or(&KeyHash::Murmur2).hash(key)
     }
 
+    /// Whether Kafka's clients choose other partitions than a broker for some keys, even with the same hash.
+    pub fn has_grown_unevenly(&self) -> bool {
+        let total = self.partition_count();
+        let mut former = 0;
+        self.ranges.iter().any(|range| {
+            former += range.count;
+            !total.is_multiple_of(former)
+        })
+    }
+
     /// Returns what a record with this key says about the routing, unless that is known already. `chosen` is the
     /// partition, if the client has chosen it.
     pub fn implied_routing(&self, key: &[u8], chosen: Option<PartitionId>) -> Option<KeyRouting> {
@@ -85,13 +95,9 @@ impl Stream {
             });
         };
 
-        // After partitions were added, a client may use the former number, or move a key between the older ones.
-        let agrees = |hash: &KeyHash| {
-            let hash = hash.hash(key);
-            self.partitions_for(hash).any(|id| id == chosen)
-                || self.partitions().nth((hash % u64::from(self.partition_count())) as usize)
-                    == Some(chosen)
-        };
+        // After partitions were added, a client may still use the former number. But unless the new one is a multiple, it
+        // also moves keys between the older partitions, which a broker does not.
+        let agrees = |hash: &KeyHash| self.partitions_for(hash.hash(key)).any(|id| id == chosen);
         (!hashes.iter().all(agrees)).then(|| KeyRouting {
             hashes: hashes.iter().copied().filter(agrees).collect(),
             is_final: false,

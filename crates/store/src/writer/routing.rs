@@ -106,11 +106,14 @@ impl RecordRouter {
             self.new_routings.insert(stream.id, combined);
         } else if stream.settings.cleanup.compacts() {
             let remedy = match current.hashes.first() {
+                Some(_) if stream.has_grown_unevenly() => {
+                    "raise its number of partitions to a multiple of all former numbers".to_owned()
+                }
                 Some(hash) => {
                     format!("use the partitioner that librdkafka calls {}", hash.partitioner())
                 }
                 None => {
-                    "its keys were placed by a Kafka client's own partitioner, so write with that"
+                    "a Kafka client has placed keys with its own partitioner, or has moved them after partitions were added, so write with that client"
                         .to_owned()
                 }
             };
