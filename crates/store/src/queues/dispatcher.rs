@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use aklight_common::queue::{QueueName, Receipt};
+use aklight_common::queue::{IN_FLIGHT_MAX, QueueName, Receipt};
 use aklight_common::record::{Record, RecordAttributes, RecordBatchBuilder};
 use aklight_common::{Offset, Term};
 use aklight_queue::{ClockReading, MessageSelector, QueueEvent, QueueTable, QueueTopic};
@@ -135,9 +135,22 @@ impl DispatchRound {
     fn add_writes(&mut self, table: &QueueTable, requests: &mut PendingRequests) {
         let mut acks: BTreeMap<QueueName, Vec<Receipt>> = BTreeMap::new();
         let mut ack_bytes = 0;
+        // A replica visits each message that a receipt names, and a receipt of a few bytes can name many.
+        let mut named_messages = 0;
         while self.body.len() + ack_bytes < ROUND_BYTES
+            && named_messages < IN_FLIGHT_MAX
             && let Some(write) = requests.writes.pop_front()
         {
+            if let QueueOp::Event(
+                QueueEvent::Ack(receipts)
+                | QueueEvent::Nack { messages: receipts, .. }
+                | QueueEvent::ChangeVisibility { messages: receipts, .. },
+            ) = &write.op
+            {
+                named_messages +=
+                    receipts.iter().map(|receipt| u64::from(receipt.count)).sum::<u64>();
+            }
+
             let mut messages = 0;
             match &write.op {
                 QueueOp::Event(QueueEvent::Ack(receipts)) => {
