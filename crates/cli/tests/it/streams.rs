@@ -186,7 +186,7 @@ fn a_key_manages_only_the_streams_of_its_own_topics() {
     shop.assert_refused("stream add other other/#", "write other/#");
     shop.assert_refused("stream remove logs", "there is no stream logs");
     reader.assert_refused("stream remove orders", "reader may not DELETE");
-    shop.assert_refused("stream remove orders", "admin shop/orders");
+    shop.assert_refused("stream remove orders", "read shop/orders");
     root.with_new_key("manager", "admin shop/#").text("stream remove orders");
 }
 

@@ -226,10 +226,17 @@ impl StoreHandle {
                             && has_all(acl, Permission::Read, stream)
                             && !has_sample_topics(stream))
         };
-        let required = format_args!(
-            "admin {}",
-            if stream.is_built_in() { "#" } else { stream.topics[0].as_str() }
-        );
+        let acl = self.principal.acl()?;
+        let unreadable = stream.topics.iter().find(|claim| !acl.has(Permission::Read, claim));
+        let required = match unreadable {
+            _ if stream.is_built_in() => "admin #".to_owned(),
+            Some(claim)
+                if has_all(&acl, Permission::Write, stream) && !has_sample_topics(stream) =>
+            {
+                format!("read {claim}")
+            }
+            _ => format!("admin {}", stream.topics[0]),
+        };
         let name = &stream.name;
         self.principal.authorize(format_args!("{action} the stream {name}"), required, allows)?;
         Ok(())
