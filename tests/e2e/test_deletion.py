@@ -127,6 +127,7 @@ def test_a_missing_partition_is_not_replaced_by_an_empty_one(tiered, tmp_path):
         broker.cluster.start()
         assert int(broker.request("PRODUCE|logs||new").split("|")[2]) >= 30
         assert "no other replica" in broker.request("FETCH|logs|0")
+        assert "of the stream logs was lost" in broker.http("/api/diagnostics").text
         write_until_uploaded(broker)
         broker.stop()
     assert uploaded <= objects(tmp_path)

@@ -161,7 +161,7 @@ pub enum DataDirError {
         broker: u64,
     },
     /// The only copy of a partition is missing.
-    #[error("{0} is missing, and no other broker has its records: put the directory back, or restore a backup. To continue without these records, create the empty file {0}{LOST_SUFFIX}", dir.display())]
+    #[error("{0} is missing, and no other broker has its records: put the directory back, or restore a backup. To continue without these records and the history of their samples, create the empty file {0}{LOST_SUFFIX}", dir.display())]
     PartitionMissing {
         /// The partition's directory.
         dir: PathBuf,

@@ -65,6 +65,7 @@ pub use handle::{
 pub use metadata::transactions::{GroupOffsets, ProducerEpoch};
 pub use metadata::{ClientState, FormatError, StateOwner, Will, read_accounts};
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
+pub use partition::lost::replaces_lost_partition;
 pub use partition::queues::ReceiveRequest;
 pub use partition::retained::RETAIN_HEADER;
 pub use partition::sequences::GAPLESS_SUFFIX;

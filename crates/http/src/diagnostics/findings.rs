@@ -87,6 +87,16 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         };
         Finding::problem("replicas", format!("{text}: {advice}"))
     }));
+    for group in &cluster.groups {
+        if aklight_store::replaces_lost_partition(group.start, group.end) {
+            let text = format!(
+                "{} of the stream {} was lost: its earlier records, and the history of their samples, are missing",
+                group.group,
+                group.stream.as_deref().unwrap_or("default")
+            );
+            findings.push(Finding::note("history", text));
+        }
+    }
     if let count @ 1.. = cluster.reassigning().count() {
         let text =
             format!("partitions are being moved: {count}; `aklight cluster` shows the progress");

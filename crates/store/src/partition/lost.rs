@@ -16,6 +16,12 @@ use crate::replication::{LogRestorer, Peer};
 /// The lowest first offset, in case the clock was never set.
 const START_MIN: u64 = 1 << 50;
 
+/// Whether a partition with these offsets has replaced a lost one, and its retention has not passed the loss yet.
+#[must_use]
+pub const fn replaces_lost_partition(start: u64, end: u64) -> bool {
+    start < START_MIN && START_MIN <= end
+}
+
 /// Writes the log to `dir`, which must be empty. All replicas must be given the same members and time.
 ///
 /// # Errors
