@@ -72,11 +72,11 @@ class TestOfflinePartition:
         assert copy.start()[1].values("last_over_time(m[1h])") == [1]
         assert "no other replica" in copy[1].request(f"FETCH|{cluster.offline_topic}|0")
 
-        copy[1].request("PRODUCE|logs||kept")
+        partition = copy[1].request("PRODUCE|logs||kept").split("|")[-1]
         copy[1].stop()
         flags = [f"--dir={copy[1].data_dir}", "--node-id=1", "--replace", "--yes"]
         assert "may have the only copy" in run(aklight, "restore", tmp_path / "backup", *flags, fails=True)
-        assert len(copy.start()[1].records("logs")) == 1
+        assert "kept" in str(copy.start()[1].listing(f"FETCH|logs|0|{partition}|10|0"))
 
     def test_each_will_is_stored_once(self, cluster):
         cluster[3].start()
